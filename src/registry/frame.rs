@@ -24,12 +24,14 @@ use crate::time::LogTime;
 
 /// The version of the frame encoding.
 const FRAME_FORMAT_VERSION: u8 = 1;
-/// The maximum size of a frame's header, which precedes its requests.
+/// The maximum size of the header that precedes the requests in a frame (the payload of a log entry).
 const MAX_HEADER_BYTES: usize = 48;
-/// The bytes to preallocate per request. This is enough for an acquire or a return; a report needs more.
+/// The bytes to preallocate per encoded request. This is enough for a request to acquire or return a worker. A cleaning
+/// report needs more.
 const INITIAL_BYTES_PER_REQUEST: usize = 256;
 
-/// The first byte of each hand-decoded command, which is its variant index in [`Command`].
+/// The first byte of an encoded command, which is its variant index in [`Command`]. Only the commands that have a
+/// handwritten decoder need such a constant.
 const ACQUIRE_WORKER_TAG: u8 = 6;
 const BEGIN_RETURN_TAG: u8 = 9;
 const COMPLETE_CLEANING_TAG: u8 = 12;
@@ -40,12 +42,12 @@ pub struct Frame {
     /// The Raft term in which the timestamp `stamp` was taken. `apply` ignores the timestamp if this differs from the
     /// log entry's term.
     pub term: u64,
-    /// The leader's log time when it built the frame.
+    /// The leader's reading of the cluster's replicated clock (log time) when it built this log entry.
     pub stamp: LogTime,
     /// The leader's wall-clock time in Unix milliseconds, for display only.
     pub wall_ms: u64,
-    /// Whether the leader's log clock has paused since its last frame because no quorum acknowledged it. This starts a
-    /// new grace period for deadlines, as a new term does.
+    /// Whether the leader has paused the replicated clock since its previous log entry, because no quorum acknowledged
+    /// it. If so, deadlines are not enforced for a grace period, as after an election.
     pub gap: bool,
     /// The requests, at most [`FRAME_COMMANDS_MAX`](crate::limits::FRAME_COMMANDS_MAX) of them.
     pub requests: Vec<Request>,
@@ -90,10 +92,12 @@ pub struct RequestMark {
     pub identity: Identity,
     /// The end of the request's retry window, after which it is refused and its stored response is deleted.
     pub not_after: LogTime,
-    /// Whether an earlier copy of the request may exist, in which case even a refusal is stored for later retries. This
-    /// is set from the second attempt on, if the attempt number is unknown, or if a server proposes the request again.
+    /// Whether an earlier copy of the request may exist, in which case even a refusal is stored for later retries. It
+    /// is set on every attempt after the first. It is also set if the attempt number is unknown or a server proposes
+    /// the request again.
     pub retry: bool,
-    /// The sequence number below which the client has received all responses. Applies only to numbered IDs.
+    /// The sequence number below which the client has received all responses. It applies only to requests whose IDs
+    /// contain a sequence number.
     pub answered_below: u64,
 }
 
@@ -121,7 +125,8 @@ impl Frame {
         bytes
     }
 
-    /// Encodes a frame from its header fields and already encoded requests. See [`Frame`] for the fields.
+    /// Encodes the payload of a log entry from its header fields and already encoded requests. The parameters are the
+    /// fields of [`Frame`].
     pub fn join(term: u64, stamp: LogTime, wall_ms: u64, gap: bool, requests: &[EncodedRequests]) -> Vec<u8> {
         let count: usize = requests.iter().map(EncodedRequests::count).sum();
         let head = FrameHeader { term, stamp, wall_ms, gap, count: count as u64 };

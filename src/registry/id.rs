@@ -170,8 +170,8 @@ number_id! {
     Revision
 }
 number_id! {
-    /// A fencing token, which is either the epoch of a lease or the ID of a cleaning run. Zero means that there is none
-    /// yet.
+    /// A fencing token: an increasing number that identifies a lease (where it is called the epoch) or a cleaning run,
+    /// so that stale requests can be refused. Zero means that there is none yet.
     Token
 }
 number_id! {
@@ -212,8 +212,8 @@ hash_id! {
     SecretHash, 32
 }
 hash_id! {
-    /// A hash of a request's method, caller, `not_after` and the fields that determine its effect. It detects the reuse
-    /// of a request ID.
+    /// A hash that detects the reuse of a request ID for a different request. It covers the method, the caller, the
+    /// retry deadline (`not_after`) and the fields that determine the request's effect.
     Identity, 16
 }
 

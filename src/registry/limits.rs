@@ -6,19 +6,22 @@ use crate::time::Millis;
 
 /// The maximum number of commands in one log entry, which keeps an entry small enough to replicate within a tick.
 pub const FRAME_COMMANDS_MAX: usize = 256;
-/// The maximum number of commands that one call of the reconciler (`due`) returns, which fills one log entry.
+/// The maximum number of commands, such as lease expiries, that one call of the leader's reconciler (`due`) proposes.
+/// This many fill one log entry.
 pub const DUE_MAX: usize = FRAME_COMMANDS_MAX;
 /// The maximum number of workers leased to queued requests in one log entry. This bounds the work of an entry that
 /// frees many workers; later entries serve the remaining requests.
 pub const GRANTS_PER_ENTRY_MAX: usize = 256;
-/// The maximum number of classes (distinct label sets) in a pool below feature level 5.
+/// The maximum number of distinct sets of worker labels (classes) in a pool, while the cluster's feature level is below
+/// 5.
 pub const CLASSES_PER_POOL_MAX: usize = 1_000;
 /// The maximum number of classes (distinct sets of worker labels) in a pool, from feature level [`LARGE_POOLS_LEVEL`].
 /// Every host has its own class, and each new selector is matched against every class.
 const CLASSES_PER_LARGE_POOL_MAX: usize = 20_000;
-/// The number of recorded matches between waiting selectors and distinct sets of worker labels at which a pool stops
-/// queueing requests with new selectors. Each match takes about 60 bytes. A pool with up to 2,000 label sets never
-/// reaches this limit.
+/// Bounds the memory of a pool's queue, which records the sets of worker labels that each waiting selector matches.
+/// With this many matches, the pool stops queueing requests with new selectors.
+///
+/// Each match takes about 60 bytes. A pool with up to 2,000 label sets never reaches this limit.
 pub(crate) const WAITING_MATCHES_PER_POOL_MAX: usize = 2_000_000;
 /// The maximum number of distinct selectors among a pool's queued requests. A freed worker is offered to the queue of
 /// each selector that matches its labels.
@@ -38,8 +41,8 @@ pub const WORKERS_PER_AGENT_MAX: usize = 1_024;
 pub const LABELS_MAX: usize = 64;
 /// The maximum number of steps in a cleaning plan.
 pub const PLAN_STEPS_MAX: usize = 64;
-/// The maximum number of step results, and separately of probe results, in a cleaning receipt. It allows a full
-/// cleaning plan plus as many entries unknown to this version.
+/// The maximum number of step results, and separately of probe results, in an agent's cleaning report. It is twice the
+/// size of the largest cleaning plan, which leaves room for entries that this version does not know.
 pub const RECEIPT_ENTRIES_MAX: usize = 2 * PLAN_STEPS_MAX;
 /// The maximum size in bytes of the diagnostic text for a cleaning step, probe or maintenance reason. It is enough for
 /// diagnosis but cannot fill a disk.
@@ -60,10 +63,11 @@ pub const COUNT_MAX: u32 = 64;
 pub const REQUEST_WINDOW: Millis = Millis::secs(60);
 /// The longest retry window of a request, which bounds how long its response is stored.
 pub const REQUEST_WINDOW_MAX: Millis = Millis::mins(10);
-/// The maximum amount by which a client's estimate of log time may lag behind the leader's.
+/// The maximum amount by which a client's estimate of the cluster's replicated clock (log time) may lag behind the
+/// leader's reading.
 pub const REQUEST_TIME_AGE_MAX: Millis = Millis::secs(30);
-/// How long the response to an acquire request is kept for retries after the request has left the queue without a
-/// worker, or after its lease was claimed or ended.
+/// How long the response to a finished acquire request is kept to answer retries. The time starts when the request
+/// leaves the queue without a worker, or when its lease is claimed by the client or ends.
 pub const REQUEST_LINGER: Millis = Millis::secs(60);
 /// The maximum number of unacknowledged responses stored for the retries of one client library instance.
 pub const OUTCOMES_PER_CLIENT_MAX: usize = 4_096;
@@ -74,16 +78,17 @@ pub const OUTCOMES_MAX: usize = if cfg!(test) { 5_000 } else { 1_000_000 };
 pub const GRACE: Millis = Millis::secs(5);
 /// The longest that grace periods can postpone a deadline, so that repeated elections cannot delay it forever.
 pub const GRACE_PAST_DEADLINE_MAX: Millis = Millis::secs(15);
-/// The maximum time that a holder has to return its worker after the job was lost.
+/// The maximum time that a lease holder has to give its worker back after the job on that worker was lost.
 pub const INTERRUPTED_DEADLINE_MAX: Millis = Millis::secs(60);
 /// The number of times that an agent's reconnection may restart a cleaning run before the run counts as a failed
 /// attempt.
 pub const REPLACEMENTS_MAX: u32 = 10;
-/// The wait time after which a waiter gains one priority point, up to the pool's cap.
+/// How long a queued acquire request must wait to gain one priority point. Its priority rises up to the pool's maximum.
 pub const PRIORITY_RISE_EVERY: Millis = Millis::secs(30);
-/// The share of a pool's workers that may be in idle checks at once, in permille. At least one worker always may.
+/// The share of a pool's workers, in permille, that may undergo the periodic health check of idle workers at the same
+/// time. One worker is always allowed, however small the pool is.
 pub const IDLE_CHECK_PERMILLE_MAX: usize = 50;
-/// The number of rows that one `Trim` command removes.
+/// The number of expired rows, such as old events, that one `Trim` command deletes.
 pub const TRIM_ROWS_MAX: usize = 1_024;
 /// The number of expired rows that all `Trim` commands in one log entry may delete. This takes a few milliseconds,
 /// during which no call is answered.
@@ -105,14 +110,15 @@ pub const RETURNS_AGE_MAX: Millis = Millis::hours(24);
 /// The maximum number of finished worker returns kept in the history, with their cleaning runs and receipts. Failed
 /// returns are deleted last.
 pub const RETURNS_MAX: usize = if cfg!(test) { 400 } else { 100_000 };
-/// The number of unsuccessful jobs that the job history keeps in preference to successful ones. Any excess is deleted
-/// first, so that a flood of failures leaves room for other jobs.
+/// The number of unsuccessful jobs that a full job history keeps in preference to successful ones. Unsuccessful jobs
+/// beyond this number are deleted first, so that a flood of failures leaves room for other jobs.
 pub const FAILED_JOBS_KEPT: usize = RETURNS_MAX / 2;
 /// The number of finished worker returns above [`RETURNS_MAX`] at which old ones start to be deleted.
 pub const RETURNS_SLACK: usize = RETURNS_MAX / 100;
 /// The maximum number of job keys (labels that group related jobs) whose failures a pool tracks, which bounds memory
-/// use. Each tracked key stands for a dirty worker, so reaching the limit suggests an attack. Further keys are not
-/// counted until some expire.
+/// use. Further keys are not counted until some expire.
+///
+/// A key is tracked only after one of its jobs has left a worker dirty, so reaching the limit suggests an attack.
 pub const JOB_KEYS_PER_POOL_MAX: u64 = if cfg!(test) { 5 } else { 10_000 };
 /// The number of revisions between comparisons of the replicas' state digests.
 pub const DIGEST_MARK_REVISIONS: u64 = 10_000;
@@ -128,11 +134,11 @@ pub const TOKENS_PER_MILLISECOND_BITS: u32 = 20;
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = 6;
-/// The feature level from which the voters of the latest Raft membership compare state digests. Below it, the voters of
-/// the bootstrap command do, because release 0.1.0 ignores membership entries.
+/// The feature level from which the current Raft voters are the replicas that compare checksums of their state. Below
+/// it, the cluster's original voters do, because release 0.1.0 ignores log entries that change the membership.
 pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
-/// The feature level that lets an operator action be conditional on a lease. Release 0.1.0 cannot decode such a
-/// command.
+/// The feature level from which an operator can make an action on a worker apply only while a specific lease still
+/// holds that worker. Release 0.1.0 cannot decode such a command.
 pub const LEASE_ORDERS_LEVEL: u32 = 2;
 /// The feature level that introduces accounts.
 pub const ACCOUNTS_LEVEL: u32 = 2;
@@ -145,47 +151,64 @@ pub const JOBS_LEVEL: u32 = 3;
 /// The feature level that introduces fair sharing: the pool settings `share_by`, `make_way` and `limits`, and per-team
 /// usage statistics.
 pub const SHARING_LEVEL: u32 = 3;
-/// The feature level that introduces the current failure policy: only outliers are quarantined, quarantine ends by
-/// itself, job keys belong to a team, pool outages spend no retries, a lease can end as not started, and pools have
-/// [`FailureOptions`](crate::model::failure_policy::FailureOptions).
+/// The feature level that introduces the current rules for handling failed jobs and failed health checks.
+///
+/// * A worker is quarantined only if jobs succeed on other workers, and its quarantine ends by itself.
+/// * Job keys (labels that group related jobs) belong to a team.
+/// * A failure during a pool-wide outage does not use up a worker's retries.
+/// * A lease holder can report that it started no job.
+/// * Pools have [`FailureOptions`](crate::model::failure_policy::FailureOptions).
 pub const AVAILABILITY_LEVEL: u32 = 4;
 /// The feature level from which a running job cannot change its labels to escape preemption, limits or fair sharing.
 pub const SHARING_LABELS_LEVEL: u32 = 4;
 /// The feature level that introduces container images and fresh roots without a network.
 pub const IMAGES_LEVEL: u32 = 4;
-/// The feature level from which an agent can give up its workers and register them again later, and from which the name
-/// of a worker that was retired in its agent's absence can be released.
+/// The feature level from which an agent can withdraw its workers and register them again later. It also lets an
+/// operator free the name of a worker that was retired while its agent was disconnected.
 pub const DEPARTURES_LEVEL: u32 = 4;
-/// The feature level from which the access token of a removed or expired account cannot be used to create it again, and
-/// from which creating an existing account with other settings is refused.
+/// The feature level from which a removed or expired account cannot be recreated with its old access token. From this
+/// level, a request to create an account that exists with other settings is refused too.
 pub(crate) const REVOKED_TOKENS_LEVEL: u32 = 5;
-/// The feature level from which a lease-only worker is not cleaned while a former holder may still be using it, and
-/// from which a free worker is cleaned again when it is resumed or when its labels, annotations or hooks change.
+/// The feature level from which a lease-only worker (one that runs no commands) is not cleaned while a former lease
+/// holder may still be using it.
+///
+/// From this level, a free worker is also cleaned again when an operator resumes it, or when its labels, annotations or
+/// hooks change.
 pub(crate) const HANDOVER_LEVEL: u32 = 5;
 /// The feature level that raises the limit on a pool's distinct sets of worker labels to
 /// [`CLASSES_PER_LARGE_POOL_MAX`].
 const LARGE_POOLS_LEVEL: u32 = 5;
 /// The feature level from which pools can have managed hosts.
 pub const HOSTS_LEVEL: u32 = 5;
-/// The feature level from which a pool's unset timeouts are computed from its other settings, agents honor the periods
-/// of probes, changed settings reach the workers that are already waiting, and a failed health check is repeated on the
-/// host's other free workers.
+/// The feature level from which a pool's unset timeouts are computed from its other settings.
+///
+/// Also from this level:
+///
+/// * Agents honor the configured interval between the tries of a health probe.
+/// * Changed pool settings apply to the deadlines that workers are already waiting for.
+/// * A failed health check is repeated on the host's other free workers.
 pub const SETTINGS_LEVEL: u32 = 6;
-/// The feature level from which workers can be returned by their job's ID, and agents need no execution endpoint. Also
-/// from this level, every cleaning of a worker that runs no commands waits until its former holders have stopped, and
-/// the health of its agent's host is ignored.
+/// The feature level from which a worker can be given back by naming its job, and an agent needs no address for running
+/// commands.
+///
+/// It also changes two rules for workers that run no commands. Every cleaning of such a worker waits until its former
+/// lease holders have stopped using it, and the health of its agent's host is ignored.
 pub const SCHEDULERS_LEVEL: u32 = 6;
-/// The feature level from which jobs go to the oldest managed hosts first, a host counts as started only once a worker
-/// passes its health checks, and a host is kept while it has unread job results. A pool whose host controller is not
-/// running is reported from this level too.
+/// The feature level that refines the rules for managed hosts, which are the machines that `remuda hosts serve` creates
+/// and deletes.
+///
+/// * Jobs go to the oldest hosts first.
+/// * A host counts as started only once one of its workers passes its health checks.
+/// * A host is kept while it has unread job results.
+/// * A pool whose host controller is not running is reported.
 pub const HOST_STATUS_LEVEL: u32 = 6;
 /// The feature level from which a pool's health pass rate counts only the health checks that follow a lease.
 pub(crate) const RETURN_STATISTICS_LEVEL: u32 = 6;
 /// The maximum number of unread results of detached jobs that are recorded for a host. Every heartbeat lists them, and
 /// only the latest result determines how long the host is kept.
 pub const UNREAD_RESULTS_MAX: usize = 32;
-/// The maximum number of workers whose deadlines one update of a pool moves, which bounds the work of its log entry.
-/// The others follow the new settings from their next change of state.
+/// The maximum number of workers whose deadlines are recomputed when a pool's settings change, which bounds the work of
+/// that log entry. Any further worker adopts the new settings when its state next changes.
 pub(crate) const RESCHEDULED_WORKERS_MAX: usize = 10_000;
 /// The highest allowed value of a pool's `hosts.max` setting. It is limited because the host controller reads all hosts
 /// of its pool in one message.
@@ -193,9 +216,11 @@ pub(crate) const HOSTS_PER_POOL_MAX: u32 = 10_000;
 /// The highest allowed value of a pool's `hosts.min_idle` setting, which is the number of free workers to keep in
 /// reserve.
 pub(crate) const IDLE_WORKERS_MAX: u32 = 1_000_000;
-/// The shortest time that a holder gets to stop using a lease-only worker after its lease was taken away. The holder
-/// finds out at its next renewal, which comes after a third of the granted time. That leaves at least two thirds of
-/// this time, which covers the six seconds that `remuda acquire` needs to stop its command.
+/// The shortest time that a client gets to stop using a lease-only worker (one that runs no commands) after its lease
+/// was taken away.
+///
+/// The client finds out at its next renewal, which comes after a third of the granted time. That leaves at least two
+/// thirds of this time, which covers the six seconds that `remuda acquire` needs to stop its command.
 pub(crate) const HOLDER_STOP_TIME_MIN: Millis = Millis::secs(10);
 /// The longest wait between retries of a worker whose failure is attributed to a pool-wide outage. This bounds how long
 /// a pool stays empty after the cause of an outage is gone.
@@ -217,8 +242,8 @@ pub const VISIT: Millis = Millis::hours(1);
 /// The maximum number of visits (temporary access to a job without its lease) stored per worker, including ended ones.
 /// They share one row, which each visit rewrites.
 pub const VISITS_PER_WORKER_MAX: usize = if cfg!(test) { 3 } else { 64 };
-/// The maximum number of workers that are cleaned and checked again by the log entry that changes a pool's root file
-/// system settings. The others get the new root with their next job.
+/// The maximum number of workers that are cleaned and checked again right away when a pool changes the root file system
+/// for its jobs. Any further worker gets the new file system with its next job.
 pub const ROOT_RECHECKS_MAX: usize = 10_000;
 /// The number of caches tracked per worker, which is more than most disks can hold.
 pub const WARM_CACHES_MAX: usize = 4;
@@ -237,10 +262,11 @@ pub const ACCOUNT_POOLS_MAX: usize = 64;
 pub const AGENT_ACCOUNT_KEPT: Millis = Millis::hours(30 * 24);
 /// The maximum number of waiters in a pool. Each uses memory on every replica, and a longer queue indicates an outage.
 pub const WAITERS_PER_POOL_MAX: u64 = 100_000;
-/// The feature level from which a full queue has a reserve for the teams that did not fill it.
+/// The feature level from which a pool's full queue has extra room for requests from teams other than those that filled
+/// it.
 pub(crate) const QUEUE_RESERVE_LEVEL: u32 = 6;
-/// The maximum number of queued requests and rows of deleted pools that one entry removes, which bounds its work and
-/// its events.
+/// The maximum number of queued requests and other rows that one log entry removes from deleted pools. It bounds the
+/// entry's work and the number of events that it produces.
 pub const POOL_ENDINGS_PER_ENTRY_MAX: usize = 1_024;
 /// The maximum length in bytes of a pool or worker name.
 pub const NAME_BYTES_MAX: usize = 63;

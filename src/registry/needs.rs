@@ -95,7 +95,8 @@ pub enum Detail {
     /// There are no further details.
     #[default]
     Nothing,
-    /// The worker name and selector that acquires are waiting for, and the number of workers that each wants.
+    /// The worker name and selector that queued acquire requests ask for, and the number of workers that each request
+    /// wants.
     Wanted(WaitKey, u64),
     /// The reason why the worker is in Maintenance.
     Reason(MaintenanceReason),
@@ -202,8 +203,9 @@ impl State {
         })
     }
 
-    /// Returns the problems of waiting jobs: too few workers, or requests that cannot be met. The first waiter of each
-    /// queue represents the whole queue. Jobs for which a host is starting need no attention.
+    /// Returns the problems that keep a pool's jobs waiting: the pool is too small, or too few workers match a request.
+    /// Identical requests are reported together under the one at the front of their queue. Jobs that a starting host
+    /// can serve are left out.
     fn waiting_job_problems(&self, pool: &PoolId) -> Vec<Need> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
         let mut found = Vec::new();

@@ -102,7 +102,7 @@ pub enum Outcome {
         /// The worker's state after the command.
         state: StateKind,
     },
-    /// A job key was unblocked.
+    /// A job key (the label that groups related jobs) was unblocked, so its jobs can acquire workers again.
     JobKeyUnfenced {
         /// The pool in which the key was blocked.
         pool: PoolId,
@@ -294,7 +294,8 @@ pub enum PriorState {
 pub struct SessionOpened {
     /// The ID of the new session.
     pub session: SessionId,
-    /// The revision that opened the session. The agent must ignore assignments from earlier revisions.
+    /// The position of the log entry that opened the session. The agent must ignore work that was assigned to it at
+    /// earlier positions.
     pub revision: Revision,
     /// The result for each reported worker, in request order.
     pub workers: Vec<Registration>,

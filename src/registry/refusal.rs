@@ -170,7 +170,8 @@ pub enum Refusal {
         /// The number of acquires that are waiting in the pool.
         waiting: u64,
     },
-    /// The job's key is blocked because its jobs left too many workers dirty.
+    /// The job is refused because earlier jobs with the same job key (the label that groups related jobs) left too many
+    /// workers dirty.
     #[error("job key {key} of pool {pool} is blocked: its jobs left {} dirty", .workers.join(", "))]
     JobKeyFenced {
         /// The pool in which the key is blocked.
@@ -242,7 +243,7 @@ pub enum Refusal {
         /// The time at which the lease ends.
         deadline: LogTime,
     },
-    /// The presented run is not the worker's open cleaning run.
+    /// The command refers to a cleaning run other than the one that is in progress on the worker.
     #[error("cleaning run {presented} on {worker} is stale: the worker is {state}, and its newest token is {current}")]
     StaleRun {
         /// The worker that the command was for.
@@ -276,7 +277,7 @@ pub enum Refusal {
     /// The queued request does not exist.
     #[error("waiter {waiter} not found")]
     WaiterNotFound {
-        /// The requested waiter.
+        /// The ID of the queued request that was not found.
         waiter: WaiterId,
     },
     /// The acquire request was dropped from the queue because no client was waiting for it.
@@ -368,8 +369,8 @@ pub enum Refusal {
         /// The requested account.
         account: AccountId,
     },
-    /// The join account (the credential with which agents enroll) has no uses left, or was created before the agent was
-    /// removed.
+    /// The credential with which an agent tried to enroll (the join account) has no uses left. This also refuses a
+    /// removed agent that presents a credential from before its removal.
     #[error("account {account} cannot enroll more agents, or was created before this agent was removed")]
     JoinSpent {
         /// The join account.
@@ -448,8 +449,8 @@ impl Refusal {
         )
     }
 
-    /// Returns `true` if the refusal is stored for retries with all its details, because it is small and tells the
-    /// caller the current state of the lease, worker or etag.
+    /// Returns `true` if all details of this refusal are stored to answer retries, rather than only its code. Such
+    /// refusals are small, and tell the caller the current state of the lease, worker or etag.
     pub const fn is_recorded_whole(&self) -> bool {
         matches!(
             self,
@@ -490,8 +491,8 @@ fn format_lease_end(end: &Option<LeaseEnd>) -> String {
     end.as_ref().map_or(String::new(), format_end)
 }
 
-/// Describes why a lease was rejected. Fencing tokens only grow, so a lease epoch above the worker's current token was
-/// not issued by this cluster.
+/// Describes a rejected lease as stale or unknown, for an error message. Fencing tokens only grow, so a `presented`
+/// token above the worker's `current` one was not issued by this cluster.
 fn describe_stale_lease(presented: &Token, current: &Token) -> &'static str {
     if presented > current { "unknown here, as after a restore from an older backup" } else { "stale" }
 }

@@ -29,7 +29,7 @@ impl EventKind {
 }
 
 impl WorkerMoved {
-    /// Returns the event name of the transition, such as `WorkerLeased`.
+    /// Returns the event name for this change of a worker's state, such as `WorkerLeased`.
     pub fn name(&self) -> &'static str {
         match (self.step, self.to) {
             (Some(step), Some(_) | None) => match step {
@@ -59,7 +59,8 @@ impl WorkerMoved {
 }
 
 impl Note {
-    /// Returns the event name of the note, such as `WorkerCordoned`.
+    /// Returns the name of this event, such as `WorkerCordoned`. A note is an event that concerns a worker but does not
+    /// change its state.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::RunProgressed { stage: RunStage::Assigned, .. } => "RunAssigned",

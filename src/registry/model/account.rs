@@ -26,7 +26,7 @@ pub enum Role {
     Operator,
     /// May manage pools, cluster members and accounts.
     Admin,
-    /// May serve the workers of one agent.
+    /// May act as one agent, the daemon that serves the workers on a host.
     Agent,
     /// May only create accounts for joining agents.
     Join,
@@ -45,7 +45,7 @@ pub struct Account {
     pub pools: Scope,
     /// The time from which the account's token is refused, if it expires.
     pub expires_at: Option<LogTime>,
-    /// The number of agents that may still join with this account, or `None` if unlimited.
+    /// The number of agents that may still use this account to enroll in the cluster, or `None` if unlimited.
     pub uses: Option<u32>,
     /// The name of the caller that created the account.
     pub actor: Arc<str>,

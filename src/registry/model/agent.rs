@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::id::{AgentId, SecretHash, SessionId};
 use crate::time::Moment;
 
-/// The capability that an agent with `commands = false` reports as missing. Its workers are lease-only.
+/// The name of the capability to run commands. An agent with `commands = false` reports it as missing, so its workers
+/// can be leased but run no commands.
 #[doc(hidden)]
 pub const COMMANDS_CAPABILITY: &str = "commands";
 
@@ -20,8 +21,8 @@ pub const COMMANDS_CAPABILITY: &str = "commands";
 pub struct Agent {
     /// The agent's ID, which persists across restarts.
     pub id: AgentId,
-    /// The SHA-256 hash of the agent's key, set by its first session. It is zero from the removal of the agent's
-    /// account until the agent joins again.
+    /// The SHA-256 hash of the secret key that the agent presented in its first session. Removing the agent's account
+    /// sets it to zero until the agent joins again.
     pub key: SecretHash,
     /// The highest incarnation number accepted from the agent, which increments it before each attempt to open a
     /// session.

@@ -51,7 +51,8 @@ pub use worker::{FailureRecord, NoRetryReason};
 /// One counted failure, such as a failed job or a worker left dirty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Strike<T = Arc<str>> {
-    /// The thing that failed. Each cause is counted only once.
+    /// What the failure is attributed to, such as a job, a worker or a probe. Repeated failures with the same cause
+    /// count as one.
     pub cause: T,
     /// The time of the most recent failure with this cause.
     pub at: LogTime,
@@ -84,8 +85,8 @@ impl<T> Strikes<T> {
 }
 
 impl<T: Clone + PartialEq> Strikes<T> {
-    /// Counts a failure of `cause`, or refreshes its time if it is already counted, and drops failures that are older
-    /// than `window` or exceed the maximum count.
+    /// Adds a failure of `cause` to this list, replacing any earlier failure with the same cause. Drops the failures
+    /// that are older than `window`, and the oldest ones if the list is too long.
     pub(crate) fn add_strike(&mut self, cause: T, now: LogTime, window: Millis) {
         self.expire(now, window);
         self.0.retain(|strike| strike.cause != cause);

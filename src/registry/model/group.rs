@@ -23,9 +23,10 @@ pub struct ClusterState {
     pub voters: BTreeSet<ReplicaId>,
     /// The current log time.
     pub log_time: LogTime,
-    /// The wall-clock time of the newest frame in Unix milliseconds, for display only.
+    /// The leader's wall-clock time in the newest applied batch of requests (frame), in Unix milliseconds. For display
+    /// only.
     pub wall_ms: u64,
-    /// The Raft term of the newest frame.
+    /// The Raft term of the newest applied batch of requests (frame).
     pub term: u64,
     /// The end of the grace period that follows an election or a loss of quorum, during which deadlines are not
     /// enforced.

@@ -12,29 +12,31 @@ use crate::time::LogTime;
 /// for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FormerHolder {
-    /// The epoch of the holder's ended lease. Returning the worker under this epoch lets its cleaning start early.
-    /// `None` if the holder is not known.
+    /// The epoch (fencing token) of the holder's ended lease, or `None` if the holder is not known. By giving the
+    /// worker back with this epoch, the holder confirms that it has stopped, so cleaning can start early.
     pub(crate) epoch: Option<Token>,
     /// The time by which the holder must have stopped.
     pub(crate) stops_by: LogTime,
 }
 
-/// A record of the leased external resources, such as databases, that may belong to different workers since their agent
-/// changed its list of workers.
+/// Tracks external resources, such as databases, that were in use when their agent changed its list of workers. A
+/// different worker may now stand for such a resource, and must not be cleaned until the resource's user has stopped.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MovedResources {
-    /// The time by which the holder of each resource must have stopped, by its epoch. `None` stands for unknown
-    /// holders.
+    /// The time by which each lease holder must have stopped using its resource, keyed by the epoch (fencing token) of
+    /// its lease. The key `None` stands for unknown holders.
     pub(crate) holders: BTreeMap<Option<Token>, LogTime>,
-    /// The workers that may now represent a resource that is still in use. None of them is cleaned until all of
-    /// `holders` have stopped.
+    /// The workers that may now stand for an external resource that was leased through another worker. None of them is
+    /// cleaned until all the clients in `holders` have stopped using their resources.
     pub(crate) successors: BTreeSet<WorkerId>,
-    /// The workers that the agent's latest session left out. They count as new when they are listed again.
+    /// The workers that the agent no longer listed when it opened its latest session. If it lists them again, they are
+    /// treated as new workers.
     pub(crate) omitted: BTreeSet<WorkerId>,
 }
 
 impl MovedResources {
-    /// Adds a lease holder to wait for. If the holder is already listed, keeps the later of the two deadlines.
+    /// Records that cleaning must wait until `holder` has stopped using its leased resource. If the holder is already
+    /// recorded, keeps the later of the two deadlines.
     pub(crate) fn add_holder(&mut self, holder: FormerHolder) {
         let stops_by = self.holders.entry(holder.epoch).or_default();
         *stops_by = holder.stops_by.max(*stops_by);

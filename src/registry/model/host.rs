@@ -43,7 +43,7 @@ pub struct HostRules {
     pub min_idle: u32,
     /// How long a host may be idle before it is drained.
     pub idle_timeout: Millis,
-    /// How long a host may take to join, and how long it may be silent afterward.
+    /// How long a new host may take to join the cluster, and how long its agent may stay disconnected afterward.
     pub boot_timeout: Millis,
     /// How long a job may be expected to wait before the pool counts as short of workers.
     pub max_wait: Millis,
@@ -112,7 +112,8 @@ pub struct Host {
     /// The time at which the host was added.
     pub added_at: LogTime,
     /// The time at which the leader gives up on a Starting host, or checks again whether a Draining host can be
-    /// deleted. After a restore from backup, it is `None` until an administrator adopts the pool's hosts.
+    /// deleted. After a restore from backup, it is `None` until an administrator confirms that this cluster owns the
+    /// pool's hosts.
     pub deadline: Option<LogTime>,
     /// The hash of the one-use secret with which the host joins the cluster. It also identifies a repeated request to
     /// add this host.
@@ -135,7 +136,8 @@ impl Host {
         matches!(self.state, HostState::Running | HostState::Draining)
     }
 
-    /// Returns `true` if the host is Starting and the provider has not reported an error for it.
+    /// Returns `true` if the host is still expected to join the cluster: it is Starting, and the machine provider has
+    /// reported no error in creating it.
     pub fn is_expected(&self) -> bool {
         self.state == HostState::Starting && self.reason.is_empty()
     }
@@ -205,8 +207,8 @@ impl Fleet {
         }
     }
 
-    /// Returns the start of all host names in this fleet. It contains part of the fleet's ID, so that a controller
-    /// recognizes its machines even if a provider lists those of other clusters.
+    /// Returns the prefix of the names of a pool's managed hosts. It contains part of this record's ID, so that the
+    /// host controller recognizes its own machines even if the provider also lists those of other clusters.
     pub fn name_prefix(&self, pool: &PoolId) -> String {
         let pool = &pool.as_str()[..pool.as_str().floor_char_boundary(POOL_BYTES_IN_NAME)];
         let tag = u32::from_be_bytes(*self.id.first_chunk().expect("an ID has 16 bytes"));
@@ -229,8 +231,8 @@ pub enum HostAction {
         /// The labels that the host's workers will have.
         labels: Labels,
     },
-    /// Retires the host's workers once their jobs have finished. This cannot be undone. Unread results are deleted
-    /// with the host, even if it was already being drained.
+    /// Retires the host's workers once their jobs have finished. This cannot be undone. Job results that nobody has
+    /// read are deleted with the host, even if an earlier drain asked to keep them.
     Drain {
         /// The host's name.
         host: Arc<str>,
@@ -260,7 +262,8 @@ pub enum HostAction {
     },
     /// Lets a restored cluster manage the machines of the cluster that it was restored from.
     Adopt,
-    /// Drains a host like [`Self::Drain`], but keeps it Draining until its results have been read or have expired.
+    /// Drains a host like [`Self::Drain`], but delays its deletion until the job results stored on it have been read or
+    /// have expired.
     DrainKeepingResults {
         /// The host's name.
         host: Arc<str>,

@@ -21,8 +21,8 @@ pub const HOST_LABEL: &str = "host";
 /// The job label that preserves the ID under which a job was acquired, once its holder has renamed it.
 pub const ACQUIRED_AS_LABEL: &str = "acquired-as";
 
-/// The job label by which a lease holder reports that the job failed or was cancelled. The job history prefers it to
-/// the outcome that the worker is returned with, which may describe only the worker's condition.
+/// The job label by which a lease holder reports that the job failed or was cancelled. In the job history, it overrides
+/// the outcome that the holder reports when it gives the worker back, which may describe only the worker's condition.
 pub const RESULT_LABEL: &str = "job-result";
 
 /// The exit code of a command whose output reader has gone away: 128 + SIGPIPE.
@@ -163,8 +163,10 @@ impl State {
         self.visits.get(worker).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the temporary job access (visit) with this secret if it is still valid. A visit does not carry over to
-    /// an account that was recreated under the same name.
+    /// Looks up a visit (temporary access to a job without its lease) by the job's worker, the job's lease epoch and
+    /// the visitor's secret. Returns `None` unless the visit is still valid.
+    ///
+    /// A visit does not carry over to an account that was recreated under the same name.
     pub fn visit(&self, (worker, epoch): (&WorkerId, Token), secret: &SecretHash, now: LogTime) -> Option<&Visit> {
         let is_match = |visit: &&Visit| visit.visitor.epoch == epoch && visit.visitor.secret == *secret;
         let visit = self.visits(worker).iter().find(is_match)?;

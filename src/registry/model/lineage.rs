@@ -13,7 +13,7 @@ use crate::id::{Revision, Token};
 pub struct Lineage {
     /// The first token that this cluster may issue. Lower tokens belong to the previous cluster.
     pub first_token: Token,
-    /// The revision after which this cluster's own entries begin. Etags start at this value, since they count changes
-    /// and no earlier cluster can have made that many.
+    /// The log position after which the restored cluster's own entries begin. Version numbers (etags) also start at
+    /// this value. They count changes, so none from before the restore can be this high.
     pub begins_after: Revision,
 }

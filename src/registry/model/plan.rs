@@ -46,10 +46,10 @@ pub struct PlanStep {
     pub kind: StepKind,
     /// The timeout for one try of the step.
     pub timeout: Millis,
-    /// The number of times that the step may be retried within one run.
+    /// The number of times that the agent may retry this step within one execution of the cleaning plan.
     pub retries: u32,
-    /// The first cleaning attempt that includes this step; 0 and 1 both mean every attempt. A retry out of Maintenance
-    /// always includes it.
+    /// The number of the first cleaning attempt that includes this step; 0 and 1 both mean every attempt. The step is
+    /// always included when a worker in Maintenance is cleaned again to see whether it has recovered.
     pub from_attempt: u32,
     /// The condition that must be observed after the step.
     pub post_condition: PostCondition,
@@ -243,7 +243,7 @@ pub enum CheckOutcome {
     Passed,
     /// The probe reached its failure threshold.
     Failed,
-    /// A plugin reported an unknown result or did not exit normally.
+    /// The probe's command, a node-problem-detector plugin, reported an unknown result or did not exit normally.
     Unknown,
     /// The probe hung, or was still running when the check timeout expired.
     TimedOut,
@@ -287,15 +287,16 @@ impl Evidence {
 }
 
 impl PlanStep {
-    /// Returns `true` if a cleaning run with this attempt and cause includes the step. A more drastic step can wait
-    /// until earlier attempts have failed, but a retry out of Maintenance runs every step.
+    /// Returns `true` if this step runs in cleaning attempt number `attempt`. Drastic steps can be reserved for later
+    /// attempts. If `cause` says that a worker in Maintenance is being retried, every step runs.
     pub fn is_for(&self, attempt: u32, cause: Cause) -> bool {
         self.from_attempt <= attempt || cause == Cause::Retry
     }
 }
 
 impl CleaningPlan {
-    /// Returns the plan with only the steps that a cleaning run with this attempt and cause includes.
+    /// Returns a copy of the cleaning plan without the steps that are reserved for attempts after number `attempt`. If
+    /// `cause` says that a worker in Maintenance is being retried, all steps are kept.
     #[must_use]
     pub fn for_attempt(&self, attempt: u32, cause: Cause) -> Self {
         let mut plan = self.clone();
@@ -335,8 +336,9 @@ impl CleaningPlan {
         Millis(self.steps.iter().map(tries).fold(0, u64::saturating_add))
     }
 
-    /// Returns the default timeout for the health checks of a cleaning run, if its probes are quick. This is two thirds
-    /// of what remains of the run's `timeout` after the cleaning steps, and at most ten seconds.
+    /// Returns the default timeout for the health checks that follow the cleaning steps, assuming quick probes.
+    /// `timeout` is the limit for steps and checks together. The checks get two thirds of what the steps leave, up to
+    /// ten seconds.
     pub fn default_check_timeout(&self, timeout: Millis) -> Millis {
         let left = timeout.0.saturating_sub(self.budget().0);
         Millis((left - left / 3).clamp(1, Millis::secs(10).0))

@@ -31,7 +31,8 @@ pub mod bounds {
 
     /// The shortest time to live of a lease. A shorter lease would need more than three renewals a second.
     pub const LEASE_TTL_MIN: Millis = Millis::secs(1);
-    /// The longest time to live of a lease. To keep a worker unattended for longer, use a drain or a hold.
+    /// The longest time to live of a lease. To set a worker aside for longer without renewing a lease, an operator can
+    /// drain it or hold it for inspection.
     pub const LEASE_TTL_MAX: Millis = Millis::hours(24);
     /// The highest `lease.max`. Every lease must end eventually, so that cleaning and reuse limits take effect.
     pub const LEASE_MAX_MAX: Millis = Millis::hours(24 * 30);
@@ -70,7 +71,7 @@ pub struct PoolSpec {
     pub plan: CleaningPlan,
     /// The health thresholds that a worker must meet.
     pub thresholds: Thresholds,
-    /// The maximum age of a worker's cleaning receipt when the worker becomes Available. A worker with an older receipt
+    /// How recently a worker must have been reported clean in order to become Available. A worker whose report is older
     /// is cleaned again.
     pub ready_max_age: Millis,
     /// How long a worker may stay free before it is checked again, or `None` for no idle checks.
@@ -79,7 +80,7 @@ pub struct PoolSpec {
     pub maintenance: MaintenanceRules,
     /// The limits on how long and how often a worker is reused.
     pub reuse: ReuseRules,
-    /// How long lost, retired and held workers are kept.
+    /// How long a worker may stay Lost, Retired or held for an operator's inspection.
     pub retention: RetentionRules,
     /// The settings for blocking job keys and quarantining workers.
     pub faults: FaultRules,
@@ -128,7 +129,7 @@ pub struct ReuseRules {
     pub max_age: Option<Millis>,
 }
 
-/// How long lost, retired and held workers are kept.
+/// The settings for how long a worker may stay Lost, Retired or held for an operator's inspection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetentionRules {
     /// The time after which a Lost worker is retired.
@@ -151,8 +152,8 @@ pub struct Pool {
     pub generation: u64,
     /// The moment at which the pool was created.
     pub created: Moment,
-    /// Whether more queued requests match Available workers than one log entry could serve. The reconciler (`due`)
-    /// proposes the remaining grants.
+    /// Whether queued requests still match Available workers, because a log entry reached its limit on new leases. The
+    /// leader's reconciler (`due`) then proposes another entry to serve them.
     pub grants_pending: bool,
     /// The name of the caller that deleted the pool, if it is being deleted. The pool then refuses all requests, and
     /// its rows are removed in batches.

@@ -28,7 +28,7 @@ pub struct OutcomeRow {
     pub lives_until: LogTime,
     /// The stored form of the response.
     pub record: Record,
-    /// The revision of the response.
+    /// The position of the log entry that produced the response.
     pub revision: Revision,
 }
 
@@ -37,7 +37,7 @@ pub struct OutcomeRow {
 pub enum Record {
     /// The acquire request is waiting.
     Waiting {
-        /// The acquire's waiter.
+        /// The ID of the acquire request in the pool's queue.
         waiter: WaiterId,
     },
     /// The acquire request was granted a worker. Its lease may have ended since.
@@ -49,16 +49,17 @@ pub enum Record {
     },
     /// The acquire request was cancelled.
     Cancelled,
-    /// No replica confirmed that the queued request's client was connected.
+    /// The acquire request was dropped from the queue, because no replica confirmed that its client was still
+    /// connected.
     Dropped,
-    /// The waiter reached its maximum wait time.
+    /// The acquire request reached its maximum wait time without getting a worker.
     Expired,
     /// The queued request's pool was deleted.
     PoolGone {
         /// The deleted pool.
         pool: PoolId,
     },
-    /// A worker's return began.
+    /// The worker was given back, and its cleaning began.
     Returned {
         /// The returned worker.
         worker: WorkerId,
@@ -100,7 +101,8 @@ pub enum Record {
         /// The name of the probe.
         probe: Arc<str>,
     },
-    /// The queued request's job key had been blocked for leaving workers dirty by the time its turn came.
+    /// The queued request was refused when its turn came. Its job key (the label that groups related jobs) had been
+    /// blocked, because jobs with that key left workers dirty.
     JobKeyBlocked {
         /// The refusal to return to a retry.
         refusal: Box<Refusal>,
@@ -137,8 +139,8 @@ pub struct ClientRow {
 }
 
 impl ClientRow {
-    /// Keeps the client's row at least as long as a stored response that expires at `until`, unless that response has
-    /// no expiry time.
+    /// Extends the lifetime of this client record to at least `until`, the expiry time of one of the client's stored
+    /// responses. Does nothing if `until` is `LogTime::MAX`, which means that the response has no expiry time.
     pub(crate) fn extend_expiry(&mut self, until: LogTime) {
         if until < LogTime::MAX {
             self.lives_until = self.lives_until.max(until);

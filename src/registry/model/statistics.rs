@@ -1,4 +1,5 @@
-//! The counters behind a pool's four headline metrics: return success, health, return latency and reuse.
+//! The counters behind a pool's four headline metrics: how often a worker return (the cleaning of a worker for reuse)
+//! succeeds, how long it takes, how often health checks pass, and how often workers are reused.
 //!
 //! Only returns that follow a lease are counted. Idle checks and the cleaning of a worker that joined or reconnected
 //! are not. Below feature level 6, the counters of receipts include those cleanings too.
@@ -36,8 +37,8 @@ pub struct Statistics {
     pub returns_failed: u64,
     /// The number of failed returns by reason, which is a maintenance reason without its details, or `Lost`.
     pub returns_failed_by_reason: BTreeMap<String, u64>,
-    /// The number of cleaning receipts that showed a clean and healthy worker. Below feature level 6, it includes the
-    /// runs that only had to stop the job.
+    /// The number of cleaning reports (receipts) that showed a clean and healthy worker. Below feature level 6, it
+    /// includes the reports of cleanings that only had to stop the job.
     pub receipts_accepted: u64,
     /// The number of receipts with a failed step or a missing observation.
     pub receipts_unclean: u64,
@@ -87,7 +88,7 @@ impl Durations {
 }
 
 impl Statistics {
-    /// Returns the number of worker returns that have begun and not ended.
+    /// Counts the worker returns (cleanings of workers for reuse) that are still in progress.
     pub fn returns_open(&self) -> u64 {
         self.returns_begun - self.returns_succeeded - self.returns_failed
     }
@@ -102,7 +103,8 @@ impl Statistics {
         }
     }
 
-    /// Counts the result and duration of a finished worker return.
+    /// Adds the result and duration of a finished worker return (the cleaning of a worker for reuse) to the pool's
+    /// statistics.
     pub(crate) fn record_return_end(&mut self, result: &ReturnResult, took: Millis) {
         self.took.count(took);
         let failure = match result {

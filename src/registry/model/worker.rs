@@ -43,15 +43,17 @@ pub enum StateKind {
     Maintenance,
     /// The worker's agent is silent. A new session brings the worker back.
     Lost,
-    /// The worker is out of service, permanently unless it was lost or its agent gave it up.
+    /// The worker is out of service. This is permanent, unless it was retired because its agent stayed disconnected or
+    /// withdrew it.
     Retired,
 }
 
-/// A transition of a worker. The step and the current state determine the next state.
+/// An input to a worker's state machine, such as the start of a lease. Together with the current state, it determines
+/// the next state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Step {
-    /// An agent registers a worker that was retired as lost or departed, or that an operator released from another
-    /// agent.
+    /// An agent registers a known worker again. Either the worker was retired because its agent stayed disconnected or
+    /// withdrew it, or an operator has allowed a different agent to take it over.
     Register,
     /// A lease begins.
     Acquire,
@@ -95,7 +97,7 @@ impl StateKind {
     /// All states, in the order of a worker's lifecycle.
     pub const ALL: [Self; 7] =
         [Self::Cleaning, Self::Ready, Self::Available, Self::Busy, Self::Maintenance, Self::Lost, Self::Retired];
-    /// The state of a newly registered worker. Every worker is cleaned before it is offered.
+    /// The state of a newly registered worker. Every worker is cleaned before it can be leased.
     pub const BORN: Self = Self::Cleaning;
 }
 

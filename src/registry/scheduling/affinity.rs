@@ -38,7 +38,8 @@ pub fn cache_name(spec: &PoolSpec, job_labels: &Labels) -> Option<String> {
     Some(team.map_or_else(|| key.to_string(), |team| format!("{team}/{key}")))
 }
 
-/// The hash of a cache name, which keeps the rows of a million workers small.
+/// Identifies a job's cache by the hash of its name. Storing hashes instead of names keeps the records small, even for
+/// a million workers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct CacheId(u64);
 
@@ -76,7 +77,8 @@ impl State {
         }
     }
 
-    /// Updates the cache index when a worker becomes free or stops being free.
+    /// Updates the index that lists free workers by the job caches that they hold. `before` and `after` are the
+    /// worker's old and new sort keys among the free workers, with `None` meaning that it is not free.
     pub(crate) fn update_cache_affinity_index(&mut self, id: &WorkerId, before: Option<Offer>, after: Option<Offer>) {
         // Most clusters have no pool that chooses workers by cache.
         if before == after || self.warm.len() == 0 {
@@ -91,7 +93,8 @@ impl State {
         }
     }
 
-    /// Returns the first few free workers that recently had this cache.
+    /// Returns up to `WARM_WORKERS_MAX` free workers that recently had this job cache, starting with the one that the
+    /// pool's placement policy prefers.
     pub(crate) fn workers_with_cache(&self, pool: &PoolId, cache: CacheId) -> impl Iterator<Item = WorkerId> {
         let first = (cache, Offer { policy_changes: 0, rank: 0 }, Arc::from(""));
         let index = self.index.pools.get(pool).into_iter().flat_map(move |index| index.warm.range(first.clone()..));

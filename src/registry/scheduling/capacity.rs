@@ -17,8 +17,8 @@ use crate::time::{LogTime, Millis};
 
 /// The default of `hosts.max_wait`. A pool is large enough if all waiting jobs would start within this time.
 pub const WAIT_ACCEPTED: Millis = Millis::mins(5);
-/// The number of free workers that are sampled to find out when a host last ran a job. This many are read from each end
-/// of the sorted list of free workers with the same labels.
+/// Limits how many free workers are read to estimate when a host last ran a job. Free workers with identical labels
+/// form a sorted list, and this many are read from each end of it.
 const IDLE_HOST_SAMPLE_SIZE: usize = 64;
 
 /// A team's current leases, waiting jobs and past usage in a pool.
@@ -72,8 +72,8 @@ impl State {
         teams
     }
 
-    /// Returns the hosts whose in-service workers are all free and match no queued request, with the longest idle
-    /// first.
+    /// Returns the hosts that a pool does not currently need, longest idle first. On such a host, every worker that is
+    /// in service is free, and no queued request matches any worker.
     pub fn idle_hosts(&self, pool: &PoolId) -> Vec<IdleHost> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
         let mut idle = BTreeMap::<_, IdleHost>::new();
@@ -113,9 +113,11 @@ impl Outlook {
         }
     }
 
-    /// Estimates, for each selector, how many more workers would let all waiting jobs start within `hosts.max_wait`.
-    /// The most specific selector comes first. Jobs that are preemptible, held back by a limit or waiting for a named
-    /// worker are not counted. Pass the queue through [`Self::within_limits`] first.
+    /// Estimates, for each label selector, how many more workers would let all jobs in `queue` start within the pool's
+    /// `hosts.max_wait` setting. The result lists the most specific selector first.
+    ///
+    /// Jobs that are preemptible, held back by a limit or waiting for a named worker are not counted. Pass the queue
+    /// through [`Self::within_limits`] first.
     pub fn short(&self, queue: &[Wanting]) -> Vec<(Arc<Selector>, u64)> {
         let mut demand: BTreeMap<_, WorkerDemand> = BTreeMap::new();
         // For each selector, the workers that overdue jobs want, and the most that any one job wants.

@@ -11,7 +11,8 @@ use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::waiter::WaitKey;
 use crate::store::state::State;
 
-/// The number of queued requests that are read at most, which bounds the time for which the state is locked.
+/// The maximum number of queued requests that are read to estimate how many workers a pool needs. It bounds the time
+/// for which the state is locked.
 const SAMPLE_SIZE: usize = 10_000;
 
 /// The number and labels of the workers on each host that the host controller adds.
@@ -34,7 +35,8 @@ pub struct HostDemand {
 }
 
 impl HostDemand {
-    /// Returns `true` if a waiting job counts on one of the host's free workers.
+    /// Returns `true` if one of the host's free workers is reserved for a job that is waiting to get several workers at
+    /// once.
     pub fn wants(&self, state: &State, host: &Host) -> bool {
         let mut workers = host.agent.iter().flat_map(|agent| state.workers_of(agent));
         workers.any(|worker| worker.state.kind() == StateKind::Available && self.wanted_classes.contains(&worker.class))
@@ -42,15 +44,17 @@ impl HostDemand {
 }
 
 impl State {
-    /// Estimates how many more workers a pool needs for each selector, by applying [`Outlook::short`] to the first
-    /// requests of each queue. The requests are read from memory rather than storage, so they are consistent with the
-    /// rest of this state.
+    /// Estimates how many more workers a pool needs for each label selector that jobs are waiting for.
+    ///
+    /// This applies [`Outlook::short`] to the requests at the front of each queue. They are read from memory rather
+    /// than storage, so they are consistent with the rest of this state.
     pub fn shortages(&self, pool: &PoolId) -> Vec<(Arc<Selector>, u64)> {
         self.host_demand(pool, None).shortages
     }
 
-    /// Returns the workers that a pool's waiting jobs need. If `shape` describes the hosts that can be added, jobs that
-    /// such hosts could never serve are left out.
+    /// Estimates how many more workers a pool's waiting jobs need, and which free workers are reserved for them.
+    /// `shape` gives the number and labels of the workers on a new host. If it is set, jobs that such hosts could never
+    /// serve are ignored.
     pub fn host_demand(&self, pool: &PoolId, shape: Option<&HostShape>) -> HostDemand {
         let mut queue = self.front_of_queues(pool);
         if queue.is_empty() {
@@ -72,7 +76,8 @@ impl State {
         HostDemand { shortages: outlook.short(&queue), wanted_classes }
     }
 
-    /// Returns the first requests of each of a pool's queues, sorted by rank.
+    /// Returns up to `SAMPLE_SIZE` of a pool's waiting requests, ordered by arrival and priority. If more are waiting,
+    /// each of the pool's queues contributes at most an equal share, taken from its front.
     fn front_of_queues(&self, pool: &PoolId) -> Vec<Wanting> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
         let is_short_queue = index.waiting <= SAMPLE_SIZE as u64;
@@ -116,13 +121,17 @@ impl State {
 }
 
 impl Outlook {
-    /// Returns the requests that are not preemptible, and that the pool's limits would let run at the same time.
+    /// Returns the non-preemptible requests in `queue` that could all run at once without exceeding the pool's limits
+    /// on how many workers certain jobs may hold.
     pub fn within_limits(&self, queue: &[Wanting]) -> Vec<Wanting> {
         self.filter_by_limits(queue, false)
     }
 
-    /// Returns the non-preemptible requests that the pool's limits would let run at the same time. A request for which
-    /// too few workers are in service may wait forever. Unless `all_can_be_served` is set, it therefore counts toward a
+    /// Returns the non-preemptible requests in `queue` that could all run at once without exceeding the pool's limits
+    /// on how many workers certain jobs may hold. Set `all_can_be_served` if the pool can grow enough for any of the
+    /// requests.
+    ///
+    /// Otherwise, a request for which too few workers are in service may wait forever. It therefore counts toward a
     /// limit only for later requests that ask for the same workers.
     fn filter_by_limits(&self, queue: &[Wanting], all_can_be_served: bool) -> Vec<Wanting> {
         let mut used = self.used.clone();

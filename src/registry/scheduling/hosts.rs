@@ -14,8 +14,8 @@ use crate::scheduling::selector::Selector;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
-/// How long after the boot timeout a failure to start a host is still reported. It exceeds the controller's longest
-/// backoff, so an older failure means that no host has been needed since.
+/// How long a failure to start a host is reported to operators, in addition to the pool's boot timeout. The host
+/// controller retries sooner than this, so an older failure means that no host has been needed since.
 const START_FAILURE_REPORTED_FOR: Millis = Millis::mins(10);
 /// How often the registry records that a pool's host controller is still running. Each record takes a log entry.
 const CHECK_IN_INTERVAL: Millis = Millis::mins(1);
@@ -28,7 +28,8 @@ const CONTROLLER_TIMEOUT: Millis = Millis::mins(5);
 pub struct HostUsage {
     /// The number of workers in each state, in the order of [`StateKind::ALL`].
     pub workers: [u32; 7],
-    /// The time since which the host has had no job. `None` if it is working or silent.
+    /// The time since which the host has had no job. `None` if the host is working, is not Running or has a
+    /// disconnected agent.
     pub idle_since: Option<LogTime>,
     /// Whether an operator has cordoned one of the workers or keeps it out of service.
     pub is_held: bool,
@@ -91,8 +92,11 @@ impl State {
         HostUsage { idle_since: is_idle.then_some(last_used_at), ..usage }
     }
 
-    /// Returns the command that records which results of detached jobs are unread on an agent's host. Returns `None` if
-    /// they are already recorded, or if the agent is not on a managed host that can be kept for them.
+    /// Builds the command that records which job results on an agent's host nobody has read yet. `unread` identifies
+    /// these detached jobs by their lease epochs.
+    ///
+    /// Returns `None` if the same results are already recorded, or if the agent is not on a managed host that can be
+    /// kept for them.
     pub fn unread_results_command(&self, agent: &AgentId, unread: &BTreeSet<Token>) -> Option<Command> {
         let (id, _) = self.host_of_agent(agent).filter(|(_, host)| host.is_joined())?;
         let known = self.host_statuses.get(id).into_iter().flat_map(|status| status.unread_results.keys());
@@ -111,7 +115,8 @@ impl State {
         self.host_command(pool, HostAction::CheckIn)
     }
 
-    /// Wraps an action in a command, or returns `None` if the cluster would refuse it.
+    /// Builds the command that applies `action` to a pool's managed hosts. Returns `None` if the cluster would refuse
+    /// it, because its feature level is too low or its ownership of the hosts is unconfirmed after a restore.
     fn host_command(&self, pool: &PoolId, action: HostAction) -> Option<Command> {
         let is_accepted = action.feature_level() <= self.feature_level() && !self.fleet(pool).awaits_adoption;
         is_accepted.then(|| Command::ManageHosts {

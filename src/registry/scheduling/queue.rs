@@ -1,5 +1,5 @@
-//! Describes a pool's queue to its waiters: each waiter's position, the workers that could serve it, who is ahead and
-//! the expected wait.
+//! Computes the status of the acquire requests in a pool's queue: each request's position, the workers that could serve
+//! it, who is ahead of it and its expected wait.
 //!
 //! A queue may hold many thousands of waiters, so callers copy them and an [`Outlook`], and compute the positions
 //! without holding the state's lock. All results are forecasts that assume no further arrivals. The actual grants are
@@ -58,7 +58,8 @@ pub struct Standing {
     pub place: u64,
     /// The number of queued requests ahead of this one that could take a worker that matches it.
     pub ahead: u64,
-    /// The position of the queued request's team, if the pool has `share_by`.
+    /// How the request's team compares with the other waiting teams. `None` unless the pool is shared among teams with
+    /// the `share_by` setting.
     pub team: Option<TeamStanding>,
     /// Whether the job is preemptible, and therefore gets only workers that no other job wants.
     pub makes_way: bool,
@@ -109,8 +110,9 @@ pub struct Outlook {
     preemption_notice: Millis,
 }
 
-/// The queued requests that no limit blocks, grouped by team, preemptibility and the workers that they ask for. Each
-/// entry has a request's queue position and the group's cumulative demand up to and including it.
+/// Queued requests, grouped by team, preemptibility and the workers that they ask for. Each entry holds a request's
+/// queue position and a running total of its group's demand. Requests that a pool limit on workers held at once blocks
+/// are left out.
 pub(crate) type Lines<'a> = BTreeMap<(TeamJobGroup, &'a WaitKey), Vec<(usize, WorkerDemand)>>;
 
 /// The total number of workers and the worker time that a group of queued requests needs.
@@ -132,7 +134,8 @@ struct CompetingTeam<'a> {
 }
 
 impl State {
-    /// Returns copies of a pool's waiters, in no particular order. The copies share their labels and texts.
+    /// Returns copies of a pool's queued requests in no particular order, each with the number of workers that it
+    /// wants. The copies share their labels and strings with the originals.
     pub fn copy_waiters<'a>(&'a self, pool: &PoolId) -> impl Iterator<Item = Wanting> + use<'a> {
         let queues = self.index.pools.get(pool).into_iter().flat_map(|index| &index.wait_queues);
         queues.flat_map(move |((_, count), queue)| {
@@ -174,7 +177,8 @@ impl State {
         }
     }
 
-    /// Returns the number of workers in each state that match a queue.
+    /// Counts, by state, the workers that match what the requests in `queue` ask for. `key` holds their label selector
+    /// and optional worker name.
     pub(crate) fn matching_worker_counts(
         &self,
         pool: &PoolId,
@@ -197,7 +201,8 @@ impl State {
     }
 }
 
-/// Returns `true` if queued requests with these two keys compete for at least one worker.
+/// Returns `true` if two queued requests could want the same worker. Each is given as what it asks for (an optional
+/// worker name and a selector) and the workers that match this.
 fn compete_for_workers(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -> bool {
     match (&one.0.0, &other.0.0) {
         // Two waiters for named workers compete only if they name the same one.
@@ -207,7 +212,8 @@ fn compete_for_workers(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -
 }
 
 impl Outlook {
-    /// Returns the status of the waiters at `positions`. `queue` must be the pool's whole queue, sorted by rank.
+    /// Returns the queue position and expected wait of the requests at the indexes `positions` of `queue`. `queue` must
+    /// hold all of the pool's waiting requests, sorted by their `rank` (arrival and priority).
     pub fn standings(&self, queue: &[Wanting], positions: impl Iterator<Item = usize>) -> Vec<Standing> {
         let (lines, mut held) = self.group_waiters_by_party(queue);
         let mut known = BTreeMap::new();
@@ -225,8 +231,9 @@ impl Outlook {
         positions.map(standing).collect()
     }
 
-    /// Groups the queued requests by team, preemptibility and the workers that they ask for. Also returns, by position,
-    /// the requests that a limit would block once all earlier ones are running.
+    /// Groups the queued requests by team, preemptibility and the workers that they ask for. Leaves out any request
+    /// that would exceed a pool limit on workers held at once once the earlier ones are running. The second result maps
+    /// the index of each such request to that limit.
     pub(crate) fn group_waiters_by_party<'a>(
         &self,
         queue: &'a [Wanting],
@@ -259,14 +266,14 @@ impl Outlook {
         (lines, held)
     }
 
-    /// Returns how many of the matching workers are leased to `party`, which is a team's preemptible or non-preemptible
-    /// jobs.
+    /// Returns how many of the workers in `fitting` are leased to `party`, which is either the preemptible or the
+    /// non-preemptible jobs of one team.
     pub(crate) fn workers_held(&self, party: &TeamJobGroup, fitting: &Fitting) -> u64 {
         let leases = self.has.get(party).into_iter().flatten();
         leases.filter(|(class, _)| fitting.classes.contains(class)).map(|(_, leases)| leases).sum()
     }
 
-    /// Returns the number of the matching workers that run preemptible jobs.
+    /// Returns how many of the workers in `fitting` (those that match a queued request) are running preemptible jobs.
     pub(crate) fn preemptible_workers(&self, fitting: &Fitting) -> u64 {
         let parties = self.has.range(TeamJobGroup { makes_way: true, team: Team::default() }..);
         parties.map(|(party, _)| self.workers_held(party, fitting)).sum()
@@ -345,8 +352,9 @@ impl Outlook {
     }
 }
 
-/// Estimates how long a team must wait for the workers that it wants, given the number that it already holds. This is
-/// the work to be done until then, divided among the matching workers.
+/// Estimates how long a team that holds `has` workers must wait until its demand `wanted` is served. Adds up the work
+/// that this team and the competing teams (`rivals`) do until then, and divides it by `workers`, the number of matching
+/// workers.
 fn estimate_wait<'a>(
     has: u64,
     wanted: WorkerDemand,
@@ -373,14 +381,18 @@ impl WorkerDemand {
 }
 
 impl CompetingTeam<'_> {
-    /// Returns the total demand of this competitor's queued requests that are ahead of `position`.
+    /// Adds up the jobs, workers and expected worker time of this team's requests that come before index `position` in
+    /// the pool's queue.
     fn demand_ahead_of(&self, position: usize) -> WorkerDemand {
         let before = self.lines.iter().filter_map(|line| line[..line.partition_point(|(at, _)| *at < position)].last());
         before.fold(WorkerDemand::default(), |all, (_, demand)| all.plus(*demand))
     }
 
-    /// Returns this competing team's jobs that are served before the request at `position`, and their worker count. The
-    /// team is served until it holds `level` workers, which is what the request's own team will hold by then.
+    /// Estimates how many of this team's jobs are served before a competing request, and how many workers they take.
+    /// Returns `None` if there are none. The competing request belongs to the group of jobs `party`, and is at index
+    /// `position` in the pool's queue.
+    ///
+    /// This team is served until it holds `level` workers, which is what the request's own team will hold by then.
     fn jobs_served_before(&self, party: &TeamJobGroup, level: u64, position: usize) -> Option<(Rival, u64)> {
         let all = self.demand_ahead_of(usize::MAX);
         let wins_ties = self.demand_ahead_of(position).jobs > 0;

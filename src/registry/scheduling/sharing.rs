@@ -41,8 +41,8 @@ pub const MAKE_WAY_ACTOR: &str = "make_way";
 /// lacks the label or `share_by` is not set.
 pub type Team = Arc<str>;
 
-/// Identifies the leases that count together toward one of a pool's limits, by the limit's index and the value of its
-/// `each` label.
+/// Identifies one counter of a pool limit on workers held at once. It holds the limit's index in the pool's settings
+/// and, if the limit applies separately to each value of a job label (`each`), that value.
 pub(crate) type LimitCounterKey = (u8, Arc<str>);
 
 /// The keys of all the pool limits that a job's workers count toward.
@@ -91,14 +91,20 @@ pub(crate) struct TeamJobGroup {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct FairShareRank {
     pub(crate) makes_way: bool,
-    /// `false` once the team's requests in this queue have gone unserved for longer than `lease.max`, which moves them
-    /// to the front.
+    /// Whether the team has waited no longer than the pool's maximum lease duration (`lease.max`) to be served from
+    /// this queue. `false` sorts first, so an overdue team goes to the front.
     pub(crate) in_time: bool,
-    /// The number of workers that the request's team holds for jobs of the same preemptibility, among those that match
-    /// the broadest competing selector. 0 for an overdue request.
+    /// The number of workers that the request's team already holds, or 0 if the team has waited so long that it goes
+    /// first.
+    ///
+    /// Only workers that match the broadest selector of the competing requests are counted. Preemptible and
+    /// non-preemptible jobs are counted separately.
     pub(crate) has: u64,
-    /// The request's rank by arrival and priority, but no earlier than the time to which its team was moved back when
-    /// it was last served or delayed. For an overdue request, this is the time since which its team has waited.
+    /// The tiebreaker between teams that hold equally many workers, which is normally the request's rank by arrival and
+    /// priority.
+    ///
+    /// A team is moved back in the queue when it is served or delayed, and its requests then rank no earlier than that
+    /// new time. For an overdue request, this is the time since which its team has waited.
     pub(crate) standing: u64,
     pub(crate) place: Place,
 }
@@ -108,8 +114,8 @@ pub(crate) struct FairShareRank {
 pub struct Grounds {
     /// The queued request's team, or `None` if the pool has no `share_by`.
     pub team: Option<Team>,
-    /// The number of workers that the team held. No other team waiting for this worker held fewer, unless this one was
-    /// overdue.
+    /// The number of workers that the chosen team already held. No other team waiting for this worker held fewer,
+    /// unless this team was chosen because it had waited too long.
     pub has: u64,
     /// Whether the team was overdue, having received no worker for longer than `lease.max`.
     pub late: bool,
@@ -149,8 +155,8 @@ impl Sharing {
         self.counters(job_labels).iter().map(|counter| self.applied_limit(counter)).collect()
     }
 
-    /// Returns `true` if changing a job's labels from `before` to `after` would end its preemptibility, or take it out
-    /// of its team or one of its limits.
+    /// Returns `true` if changing a job's labels from `before` to `after` would evade the pool's sharing rules. The job
+    /// would stop being preemptible, leave its team, or stop counting toward a limit on workers held at once.
     ///
     /// A job that has no value yet for `share_by` or for a limit's `each` label may get one, because a CI runner may
     /// learn its repository only after it has started.
@@ -178,7 +184,7 @@ impl Sharing {
         if counters.is_empty() { LimitCounterKeys::default() } else { counters.into() }
     }
 
-    /// Returns the maximum number of workers that the jobs counted under this limit key may hold at once.
+    /// Looks up the pool limit that `counter` belongs to, and returns how many workers it lets its jobs hold at once.
     pub(crate) fn worker_limit(&self, counter: &LimitCounterKey) -> u64 {
         u64::from(self.limits[usize::from(counter.0)].workers)
     }
@@ -216,7 +222,8 @@ fn label_value(label: Option<&Arc<str>>, job_labels: &Labels) -> Arc<str> {
 }
 
 impl AppliedLimit {
-    /// Returns a selector for all jobs that are counted together with this job toward the limit.
+    /// Returns a selector for the jobs that share this allowance of workers. If the limit applies separately to each
+    /// value of a job label, the selector matches only jobs with this `value`.
     pub fn jobs(&self) -> Selector {
         let each = self.limit.each.iter().map(|label| {
             let values = [self.value.clone()].into();
@@ -226,7 +233,8 @@ impl AppliedLimit {
         Selector::new(self.other_requirements().chain(each).collect())
     }
 
-    /// Returns the requirements of the limit's selector, except those on the `each` label.
+    /// Returns the terms of the selector that chooses this limit's jobs. Leaves out the terms about the label whose
+    /// values are limited separately (the limit's `each` setting).
     fn other_requirements(&self) -> impl Iterator<Item = Requirement> {
         self.limit.jobs.requirements.iter().filter(|term| Some(&term.key) != self.limit.each.as_ref()).cloned()
     }

@@ -35,8 +35,8 @@ type ChangedRow<'a> = (&'a [u8], Option<&'a [u8]>);
 /// For each table tag, one of the table's keys and the length of the prefix that all its keys share.
 type CommonPrefixes<'a> = [Option<(&'a [u8], usize)>; 256];
 
-/// Packs a key's table tag and the first bytes after the table's common prefix into an integer, which decides most
-/// comparisons during sorting.
+/// Packs the start of a row key into an integer, so that sorting rarely needs to compare whole keys. The integer holds
+/// the byte that identifies the table, and the 15 bytes after the prefix that the table's keys share.
 fn sort_prefix(key: &[u8], common: &CommonPrefixes<'_>) -> u128 {
     let mut first = [0; 16];
     if let Some(tag) = key.first() {
@@ -87,8 +87,8 @@ impl Changes {
         self.list.len()
     }
 
-    /// Writes a row unless its hash equals `previous_hash`, and returns the hash. A `previous_hash` of zero means that
-    /// the row did not exist.
+    /// Adds a write of one row in table `tag` to this buffer, and returns the row's hash. The closures `key` and
+    /// `value` encode the row. Skips the write if the hash equals `previous_hash`, which is zero for a new row.
     pub(crate) fn put(
         &mut self,
         tag: Tag,

@@ -127,7 +127,8 @@ impl State {
         ensure(sessions == self.index.sessions.len(), || "a session has no agent".into())
     }
 
-    /// Checks the accounts. An agent's account must have an expiry time exactly when the agent has no row.
+    /// Checks the invariants of accounts. For example, an agent's account must have an expiry time if and only if the
+    /// registry has no record of that agent.
     fn check_accounts(&self) -> CheckResult {
         let limit = limits::ACCOUNTS_MAX + limits::ACCOUNTS_RESERVED;
         ensure(self.accounts.len() <= limit, || "there are too many accounts".into())?;

@@ -17,8 +17,11 @@ use crate::time::{LogTime, Millis};
 /// How long a deadline must stay unchanged before it is added to the sorted index. Deadlines due within twice this time
 /// are added immediately.
 const DEADLINE_INDEXING_DELAY: Millis = Millis::secs(5);
-/// The most deadlines whose insertion into the sorted index one log entry may defer, which is enough for a full entry
-/// of acquires and returns. An entry that sets more, such as one that opens sessions, inserts the rest immediately.
+/// The maximum number of deadlines per log entry whose insertion into the sorted index is postponed. Any further ones
+/// are inserted immediately.
+///
+/// This is enough for an entry full of requests to acquire or return workers. An entry that opens agent sessions may
+/// set more.
 const MAX_DEFERRED_DEADLINES_PER_ENTRY: usize = limits::FRAME_COMMANDS_MAX;
 
 /// A deadline that is waiting to enter the sorted index.
@@ -107,8 +110,8 @@ impl<K: Ord> DeadlineIndex<K> {
         }
     }
 
-    /// Adds the deferred deadlines that have stayed unchanged for long enough to the sorted index. Must be called at
-    /// the start of each log entry.
+    /// Inserts into the sorted index the postponed deadlines that have not changed for `DEADLINE_INDEXING_DELAY`.
+    /// `row_key` returns the key of the row in a slot. Must be called at the start of each log entry.
     pub(crate) fn index_deferred_deadlines(&mut self, now: LogTime, row_key: impl Fn(u32) -> Option<K>) {
         self.deferred_in_entry = 0;
         while let Some(deferred) =

@@ -32,8 +32,9 @@ impl State {
         candidates.filter_map(|id| Some((id, self.handover(id)?.deadline))).collect()
     }
 
-    /// Returns the time by which everyone who may still be using the worker's resource must have stopped, apart from
-    /// the worker's current holder. Returns `None` if that time has passed.
+    /// Returns the time by which earlier lease holders must have stopped using the external resource, such as a
+    /// database, that this worker stands for. The worker's current holder is not considered. Returns `None` if there is
+    /// nobody left to wait for.
     pub(crate) fn handover_deadline(&self, id: &WorkerId) -> Option<LogTime> {
         let own = self.awaited_holder(id).map(|holder| holder.stops_by);
         own.max(self.moved_resources_deadline(id))
@@ -45,8 +46,9 @@ impl State {
         self.former_holders.get(id).copied().filter(|holder| holder.stops_by > self.log_time())
     }
 
-    /// Returns the time until which this worker's external resource may still be in use by clients that leased it
-    /// through a different worker, before the agent changed its list of workers.
+    /// Returns the time until which a client that leased a different worker may still be using this worker's external
+    /// resource, such as a database. This can happen after the agent changes its list of workers. Returns `None` if
+    /// there is no such client.
     pub(crate) fn moved_resources_deadline(&self, id: &WorkerId) -> Option<LogTime> {
         let moved = self.moved_resources.get(&self.workers.get(id)?.agent)?;
         if !moved.successors.contains(id) {

@@ -39,7 +39,8 @@ pub(crate) type HashBytes = [u8; 16];
 /// The fencing token of a finished cleaning run and the hash of its row.
 pub(crate) type ClosedRunHash = (Token, HashBytes);
 
-/// The finished cleaning runs of one worker return. Most returns have one, which is stored inline.
+/// The finished attempts (runs) of one worker return (the cleaning of a worker for reuse). There is usually only one,
+/// which is stored inline.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct ClosedRuns {
     first: Option<ClosedRunHash>,
@@ -50,16 +51,16 @@ struct ClosedRuns {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ReturnMetadata {
     worker: WorkerId,
-    /// The hash of the return's row as it was last encoded.
+    /// The hash of this cleaning's history row, as it was last encoded.
     hash: HashBytes,
     runs: ClosedRuns,
-    /// The hash of the row of the job that preceded the return.
+    /// The hash of the history row of the job that ran before this cleaning, or zero if there is none.
     job: HashBytes,
     job_failed: bool,
 }
 
-/// How useful a return is for troubleshooting. When there are too many returns, the lower priorities are trimmed first,
-/// subject to [`limits::FAILED_JOBS_KEPT`].
+/// How useful the record of a worker return (the cleaning of a worker for reuse) is for troubleshooting. When the
+/// history is full, lower priorities are deleted first, subject to [`limits::FAILED_JOBS_KEPT`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RetentionPriority {
     Fine,
@@ -70,17 +71,21 @@ enum RetentionPriority {
 const RETENTION_PRIORITIES: [RetentionPriority; 3] =
     [RetentionPriority::Fine, RetentionPriority::JobFailed, RetentionPriority::Failed];
 
-/// The key that orders finished worker returns for trimming: retention priority, end time and return ID.
+/// The key that orders finished worker returns (cleanings of workers for reuse) for deletion from the history:
+/// retention priority, end time and ID.
 type ReturnTrimKey = (RetentionPriority, LogTime, Token);
 
-/// The worker returns collected while loading a state. A cleaning run's key starts with its return's key, so runs and
-/// returns arrive in the same order.
+/// The records of worker returns (cleanings of workers for reuse) that were read so far while loading the state. The
+/// storage key of each cleaning attempt (run) starts with the key of its return, so both tables are read in the same
+/// order.
 #[derive(Debug, Clone, Default)]
 struct LoadedReturns {
     returns: Vec<(Token, Option<ReturnTrimKey>, ReturnMetadata)>,
-    /// The index in `returns` of the return that the last loaded run belongs to.
+    /// The index of the entry in `returns` that the most recently loaded cleaning run belongs to. The next search
+    /// starts there.
     at: usize,
-    /// The row hash of each ended job and whether the job failed, by return ID.
+    /// The row hash of each ended job and whether the job failed, keyed by the ID of the cleaning that followed the
+    /// job.
     jobs: BTreeMap<Token, (HashBytes, bool)>,
 }
 
@@ -89,18 +94,20 @@ struct LoadedReturns {
 pub(crate) struct HistoryRows {
     events: BTreeMap<Revision, EventBatch>,
     events_count: u64,
-    /// The unfinished worker returns that already have a stored row, a job record or finished cleaning runs.
+    /// The unfinished worker returns (cleanings of workers for reuse) that already have a row of their own, a job
+    /// record or finished attempts, by ID.
     open: BTreeMap<Token, ReturnMetadata>,
     ended: BTreeMap<ReturnTrimKey, ReturnMetadata>,
-    /// The number of finished worker returns with the priority [`RetentionPriority::JobFailed`].
+    /// The number of finished worker returns (cleanings of workers for reuse) whose retention priority is
+    /// [`RetentionPriority::JobFailed`].
     failed_jobs: usize,
     pub(super) job_index: JobIndex,
     evidence: BTreeMap<WorkerId, RowHash>,
-    /// The worker returns that began since the state digest was last updated. Those still unfinished at the next update
-    /// are hashed from their workers' rows.
+    /// The worker returns (cleanings of workers for reuse) that began since the state checksum was last updated. For
+    /// those still unfinished at the next update, the row to hash is built from the worker's record.
     begun: Vec<(WorkerId, Token)>,
-    /// The unfinished worker returns that are in the state digest but not yet in storage. They are written only if they
-    /// are still unfinished at the next write.
+    /// The unfinished worker returns (cleanings of workers for reuse) that the state checksum includes but storage does
+    /// not have yet. They are written only if they are still unfinished at the next write.
     unwritten: Vec<(WorkerId, Token)>,
     /// The change in the state digest since it was last updated.
     digest_delta: u128,
@@ -118,21 +125,21 @@ impl ClosedRuns {
 }
 
 impl ReturnMetadata {
-    /// Creates the metadata of a worker return that has no row yet.
+    /// Creates empty metadata for a cleaning of `worker` that has no history row yet.
     fn new(worker: &WorkerId) -> Self {
         Self { worker: worker.clone(), hash: [0; 16], runs: ClosedRuns::default(), job: [0; 16], job_failed: false }
     }
 
-    /// Returns the key that orders this return for deletion, with its retention priority raised if the preceding job
-    /// failed.
+    /// Adjusts the key that decides when this cleaning's record is deleted from the history. If the job before the
+    /// cleaning failed, raises the key's retention priority to at least `JobFailed`.
     fn adjusted_trim_key(&self, (priority, at, id): ReturnTrimKey) -> ReturnTrimKey {
         (if self.job_failed { priority.max(RetentionPriority::JobFailed) } else { priority }, at, id)
     }
 }
 
 impl LoadedReturns {
-    /// Returns the cleaning runs of the worker return `id`, searching forward from the return that the last loaded run
-    /// belongs to. Returns `None` if there is no such return.
+    /// Finds the list of finished attempts (runs) of the worker return (the cleaning of a worker for reuse) with this
+    /// ID. The search continues forward from the previous match, and yields `None` if it finds nothing.
     fn runs_of(&mut self, id: Token) -> Option<&mut ClosedRuns> {
         let ahead = self.returns[self.at..].iter().position(|(other, ..)| *other == id);
         self.at = ahead.map_or(self.returns.len(), |ahead| self.at + ahead);
@@ -159,7 +166,8 @@ impl HistoryRows {
         self.begun.push((worker.clone(), return_id));
     }
 
-    /// Writes the history row of an ended job, under the ID of the worker return that follows it.
+    /// Adds the history row of an ended job to `changes`. The row's key is `return_id`, the ID of the cleaning that
+    /// follows the job.
     pub(crate) fn write_ended_job(&mut self, changes: &mut Changes, return_id: Token, job: &EndedJob) {
         let hash = changes.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
         self.digest_delta = self.digest_delta.wrapping_add(hash);
@@ -169,7 +177,8 @@ impl HistoryRows {
         self.open.insert(return_id, ReturnMetadata { job: hash, job_failed, ..ReturnMetadata::new(&job.worker) });
     }
 
-    /// Writes the history row of a finished worker return, whose final cleaning run is `last`.
+    /// Adds the history row of a finished worker return (the cleaning of a worker for reuse) to `changes`. `last` is
+    /// the ID and row hash of its final attempt.
     pub(crate) fn end_return(&mut self, changes: &mut Changes, row: &ReturnRow, last: ClosedRunHash) {
         let mut metadata = self.open.remove(&row.return_id).unwrap_or_else(|| ReturnMetadata::new(&row.worker));
         let before = u128::from_le_bytes(metadata.hash);
@@ -182,8 +191,10 @@ impl HistoryRows {
         self.ended.insert(place, metadata);
     }
 
-    /// Writes the history row of a finished cleaning run and the agent's report, in the form that [`row::append_run`]
-    /// takes. The caller must pass the result to [`HistoryRows::end_return`] or [`HistoryRows::add_closed_run`].
+    /// Adds the history row of a finished cleaning attempt (run) to `changes`, and returns the run's ID and row hash.
+    /// `report` is the agent's encoded report and its digest, as [`row::append_run`] takes them.
+    ///
+    /// The caller must pass the result to [`HistoryRows::end_return`] or [`HistoryRows::add_closed_run`].
     pub(crate) fn write_cleaning_run(
         &mut self,
         changes: &mut Changes,
@@ -201,7 +212,8 @@ impl HistoryRows {
         (row.run, hash.to_le_bytes())
     }
 
-    /// Adds a finished cleaning run to a worker return that continues with another run.
+    /// Records the ID and row hash of a finished cleaning attempt (`run`) that another attempt will follow. `return_id`
+    /// identifies the whole series of attempts.
     pub(crate) fn add_closed_run(&mut self, worker: &WorkerId, return_id: Token, run: ClosedRunHash) {
         self.open.entry(return_id).or_insert_with(|| ReturnMetadata::new(worker)).runs.push(run);
     }
@@ -219,8 +231,8 @@ impl HistoryRows {
         }
     }
 
-    /// Loads a history row from durable storage, sharing worker names with `workers`. Returns `None` if the key does
-    /// not belong to a history table.
+    /// Loads a history row from durable storage. Reuses the name strings in `workers` to save memory. Returns `None` if
+    /// the key does not belong to a history table.
     pub(crate) fn load(&mut self, key: &[u8], value: &[u8], workers: &WorkerTable) -> Option<Result<(), RowError>> {
         let tables = [Tag::Event, Tag::Return, Tag::Run, Tag::Evidence, Tag::Job];
         let table = tables.into_iter().find(|table| key.first() == Some(&(*table as u8)))?;
@@ -258,7 +270,8 @@ impl HistoryRows {
         Ok(())
     }
 
-    /// Finishes loading by sorting the loaded returns into open and ended ones.
+    /// Finishes loading the history by separating the loaded worker returns (cleanings of workers for reuse) into
+    /// unfinished and finished ones.
     pub(crate) fn finish_loading(&mut self) {
         let LoadedReturns { returns, jobs, .. } = std::mem::take(&mut self.loading);
         let mut open = Vec::new();
@@ -320,19 +333,22 @@ impl HistoryRows {
         last.map(|last| (events, last))
     }
 
-    /// Returns the finished worker returns of one retention priority, oldest first.
+    /// Lists the finished worker returns (cleanings of workers for reuse) that have this retention priority, oldest
+    /// first.
     fn ended_returns(&self, priority: RetentionPriority) -> impl Iterator<Item = ReturnTrimKey> {
         let from = self.ended.range((priority, LogTime(0), Token(0))..);
         from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == priority)
     }
 
-    /// Returns the oldest ended return of each retention priority.
+    /// Finds the oldest finished worker return (the cleaning of a worker for reuse) of each retention priority,
+    /// starting with the lowest priority.
     fn oldest_ended_returns(&self) -> [Option<ReturnTrimKey>; 3] {
         RETENTION_PRIORITIES.map(|priority| self.ended_returns(priority).next())
     }
 
-    /// Picks the next worker return to delete from `oldest`, if any is older than `age` or more than `limit` returns
-    /// are stored.
+    /// Picks the next worker return (the cleaning of a worker for reuse) to delete from the history. `oldest` holds the
+    /// oldest one of each retention priority. Picks nothing unless one is older than `age` or more than `limit` are
+    /// stored.
     fn next_return_to_trim(
         &self,
         oldest: [Option<ReturnTrimKey>; 3],
@@ -346,8 +362,8 @@ impl HistoryRows {
         old.or(surplus.or(fine).or(job_failed).or(failed).filter(|_| self.ended.len() > limit))
     }
 
-    /// Returns `true` if the stored worker returns exceed their maximum age or count by enough that deleting some is
-    /// worth a log entry.
+    /// Checks whether old worker returns (cleanings of workers for reuse) should be deleted from the history now. The
+    /// result is `true` once their age or number is far enough over its limit to justify a log entry.
     pub(crate) fn returns_trim_due(&self, now: LogTime) -> bool {
         let limit = limits::RETURNS_MAX + limits::RETURNS_SLACK;
         self.next_return_to_trim(
@@ -359,7 +375,8 @@ impl HistoryRows {
         .is_some()
     }
 
-    /// Estimates the number of rows of finished worker returns that may be trimmed. Counting stops at about `limit`.
+    /// Estimates how many history rows of finished worker returns (cleanings of workers for reuse) exceed the retention
+    /// limits. Counting stops at about `limit`.
     pub(crate) fn returns_to_trim(&self, now: LogTime, limit: usize) -> usize {
         let old =
             |priority| self.ended_returns(priority).take_while(|entry| now.since(entry.1) > limits::RETURNS_AGE_MAX);
@@ -370,8 +387,9 @@ impl HistoryRows {
         least * 2
     }
 
-    /// Trims the finished worker returns that exceed their retention, along with their runs and jobs. Returns the
-    /// number of return and run rows removed.
+    /// Deletes a batch of finished worker returns (cleanings of workers for reuse) that exceed the retention limits,
+    /// with the records of their attempts and jobs. The result is the number of deleted rows, not counting those of
+    /// jobs.
     pub(crate) fn trim_returns(&mut self, changes: &mut Changes, now: LogTime) -> u32 {
         let mut rows = 0;
         let mut oldest = self.oldest_ended_returns();
@@ -406,13 +424,13 @@ impl HistoryRows {
         self.evidence.contains_key(worker)
     }
 
-    /// Returns `true` if the worker return has begun and not ended. This takes time linear in the returns begun since
-    /// the state digest was last updated, and is meant for invariant checks.
+    /// Checks whether the worker return (the cleaning of a worker for reuse) with this ID is in progress. It is meant
+    /// for invariant checks, because it scans all cleanings that began since the state checksum was last updated.
     pub(crate) fn is_open_return(&self, return_id: Token) -> bool {
         self.open.contains_key(&return_id) || self.begun.iter().any(|(_, id)| *id == return_id)
     }
 
-    /// Returns the number of unfinished worker returns.
+    /// Counts the worker returns (cleanings of workers for reuse) that are in progress.
     pub(crate) fn open_return_count(&self, workers: &WorkerTable) -> usize {
         let begun = self.begun.iter().filter(|(worker, id)| current_cleaning_run(workers, worker, *id).is_some());
         self.open.len() + begun.filter(|(_, id)| !self.open.contains_key(id)).count()
@@ -430,8 +448,8 @@ impl HistoryRows {
         rows.map(|row| hash_open_return(&row, &mut buffer)).fold(self.digest_delta, u128::wrapping_add)
     }
 
-    /// Hashes the worker returns that have newly begun, and returns the change in the state digest since the last call.
-    /// `buffer` is scratch space for the encoding.
+    /// Hashes the history rows of the worker cleanings that began since the last call and are still in progress.
+    /// Returns the change in the state checksum since that call. `buffer` is scratch space for the encoding.
     pub(crate) fn hash_changed_rows(&mut self, workers: &WorkerTable, buffer: &mut Vec<u8>) -> u128 {
         for (worker, id) in self.begun.drain(..) {
             let Some(row) = open_return_row(&worker, id, workers) else { continue };
@@ -443,8 +461,8 @@ impl HistoryRows {
         std::mem::take(&mut self.digest_delta)
     }
 
-    /// Writes the worker returns that began since the last call and are still unfinished. The state digest must have
-    /// been updated first.
+    /// Adds a row to `changes` for each worker return (the cleaning of a worker for reuse) that began since the last
+    /// call and is still in progress. The state checksum must have been updated first.
     pub(crate) fn write(&mut self, changes: &mut Changes, workers: &WorkerTable) {
         for (worker, id) in self.unwritten.drain(..) {
             if let Some(row) = open_return_row(&worker, id, workers) {
@@ -466,23 +484,26 @@ impl HistoryRows {
     }
 }
 
-/// Returns the current cleaning run of the worker return `id`, or `None` if that return has ended.
+/// Returns the state of the cleaning that is in progress on `worker`, provided that its `return_id` is `id`. Returns
+/// `None` if that cleaning has ended.
 fn current_cleaning_run<'a>(workers: &'a WorkerTable, worker: &WorkerId, id: Token) -> Option<&'a Cleaning> {
     workers.get(worker)?.cleaning().filter(|cleaning| cleaning.return_id == id)
 }
 
-/// Builds the row of an unfinished worker return, or returns `None` if it has ended. The row does not change until
-/// then.
+/// Builds the history row of the unfinished worker return (the cleaning of a worker for reuse) with this ID. The row
+/// stays the same until the cleaning ends, after which the result is `None`.
 fn open_return_row(worker: &WorkerId, id: Token, workers: &WorkerTable) -> Option<ReturnRow> {
     Some(ReturnRow::from_cleaning(worker, current_cleaning_run(workers, worker, id)?, None))
 }
 
-/// Returns the hash of an unfinished worker return's row. `buffer` is scratch space for the encoding.
+/// Hashes the history row of an unfinished worker return (the cleaning of a worker for reuse). `buffer` is scratch
+/// space for the encoding.
 fn hash_open_return(row: &ReturnRow, buffer: &mut Vec<u8>) -> RowHash {
     hash_row(buffer, Tag::Return, |key| key.worker(&row.worker).number(row.return_id.0), row)
 }
 
-/// Returns the key that orders a worker return for deletion, or `None` if the return is unfinished.
+/// Computes the key that orders a worker return (the cleaning of a worker for reuse) for deletion from the history, or
+/// `None` if it is unfinished.
 fn trim_key(row: &ReturnRow) -> Option<ReturnTrimKey> {
     row.end.as_ref().map(|end| (retention_priority(&end.result), end.ended.at, row.return_id))
 }

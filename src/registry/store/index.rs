@@ -166,7 +166,8 @@ impl Index {
         self.pools.get_mut(&id.0).expect("a job key has a pool").job_keys -= 1;
     }
 
-    /// Sets the pool's timer to its next idle check, or clears it if the pool has no room for another check.
+    /// Sets the pool's timer to the time at which an idle worker is next due for a health check. Clears the timer if
+    /// there is no such worker, or if the maximum number of these checks is already running.
     fn update_idle_check_timer(&mut self, id: &PoolId) {
         let Some(pool) = self.pools.get_mut(id) else { return };
         let wanted = if pool.idle_check_capacity() > 0 { pool.idle.first().map(|(at, _)| *at) } else { None };

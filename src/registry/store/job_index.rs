@@ -36,7 +36,7 @@ struct JobSummary {
     failed: bool,
 }
 
-/// The summaries of the ended jobs, by the ID of the worker return that followed each.
+/// The summaries of the ended jobs, each keyed by the ID of the cleaning that followed the job (its return ID).
 #[derive(Debug, Clone, Default)]
 pub(super) struct JobIndex(BTreeMap<Token, JobSummary>);
 
@@ -55,7 +55,8 @@ impl JobIndex {
         self.0.remove(&return_id);
     }
 
-    /// Returns up to `limit` return IDs below `before` whose jobs may match `filter`, newest first.
+    /// Finds up to `limit` ended jobs that may match `filter`, newest first. Each job is identified by the ID of the
+    /// cleaning that followed it, and only IDs below `before` are searched.
     pub(super) fn find(&self, filter: EndedJobFilter<'_>, before: Token, limit: usize) -> Vec<Token> {
         let [job, pool, team] = [filter.job, filter.pool, filter.team].map(|text| text.map(hash));
         let matches = |summary: &JobSummary| {

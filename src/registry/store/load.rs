@@ -151,8 +151,11 @@ impl StateLoader {
         Ok(self.state.outcomes.load(id, decode(value)?, row_hash(key, value)))
     }
 
-    /// Loads a worker, sharing the strings of its own name, its pool and its agent, whose rows are loaded earlier.
-    /// Without sharing, a loaded state would use a quarter more memory.
+    /// Loads a worker's row, and returns its contribution to the state checksum. `id` is the ID decoded from the row's
+    /// key.
+    ///
+    /// The worker shares the strings of its own name, its pool and its agent, whose rows are loaded earlier. Without
+    /// sharing, a loaded state would use a quarter more memory.
     fn load_worker(&mut self, id: Option<WorkerId>, (key, value): EncodedRow<'_>) -> Result<u128, RowError> {
         let mut worker: Worker = decode(value)?;
         if id.as_ref() != Some(&worker.id) {

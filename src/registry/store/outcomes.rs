@@ -86,7 +86,8 @@ impl Outcomes {
         numbers.into_iter().flatten().map(|(seq, _)| *seq)
     }
 
-    /// Stores the response to a request that has none stored yet.
+    /// Stores the response to request `id` to answer its retries. The request must not have a stored response yet.
+    /// `client_slot` locates the sender in the table of clients, if the ID has a sequence number.
     pub(crate) fn add(&mut self, client_slot: Option<u32>, id: RequestId, row: OutcomeRow, now: LogTime) {
         let end = row.lives_until;
         let at = self.rows.add(id.clone(), row);
@@ -142,7 +143,8 @@ impl Outcomes {
         at.inspect(|at| self.remove_slot(*at)).is_some()
     }
 
-    /// Removes the stored responses of a client's requests below `seq`, and returns their number.
+    /// Removes the stored responses to a client's requests whose sequence numbers are below `seq`, and returns how many
+    /// were removed.
     pub(crate) fn remove_below_sequence(&mut self, client_slot: u32, seq: u64) -> u64 {
         let mut removed = 0;
         while let Some(numbers) = self.numbers.get_mut(client_slot as usize)
@@ -186,7 +188,8 @@ impl Outcomes {
         self.rows.load(None, id, row, hash).1
     }
 
-    /// Indexes the loaded stored responses. `client_slot` returns the slot of a request's client.
+    /// Builds the lookup and expiry indexes after all responses have been loaded from storage. `client_slot` returns
+    /// the position of a request's sender in the table of clients.
     pub(crate) fn finish_loading(&mut self, client_slot: impl Fn(&RequestId) -> Option<u32>) -> Result<(), String> {
         let mut all: Vec<_> = self.rows.iter().map(|(at, slot)| (slot.key.clone(), at)).collect();
         // Sort first, so that each outcome is appended to the end of its client's list.

@@ -45,7 +45,7 @@ pub enum Table {
     Pool = 3,
     /// Earlier versions of pool settings that cleaning runs in progress still use, by pool and version number.
     Plan = 4,
-    /// The labels of each label class, by pool and class number.
+    /// The labels of each label class (a group of workers with identical labels), by pool and class number.
     Class = 5,
     /// Agents and their sessions, by agent ID.
     Agent = 6,
@@ -75,8 +75,8 @@ pub enum Table {
     Team = 18,
     /// The most recent visits (temporary access without the lease) to each worker's jobs.
     Visit = 19,
-    /// The effective arrival time of a team's queued requests in a pool with fair sharing, keyed by the first of those
-    /// requests.
+    /// The time at which fair sharing treats a team's queued requests as having arrived, after it moved the team back
+    /// in the queue. Keyed by the team's frontmost request.
     Since = 20,
     /// The queued request for which each worker's job is being preempted.
     Asked = 21,
@@ -92,7 +92,8 @@ pub enum Table {
     RevokedTokens = 26,
     /// The former holder that may still be using a lease-only worker, by worker.
     FormerHolder = 27,
-    /// The annotations that a leased lease-only worker gets when its lease ends.
+    /// The changed annotations of a lease-only worker (one that runs no commands), which take effect when its current
+    /// lease ends.
     NextAnnotations = 28,
     /// Managed hosts, by pool and name.
     Host = 29,
@@ -100,13 +101,15 @@ pub enum Table {
     Fleet = 30,
     /// The events of each log entry, by revision. This table is kept only on disk.
     Event = 32,
-    /// The history of worker returns, by worker and return ID. This table is kept only on disk.
+    /// The history of worker returns (cleanings of workers for reuse), by worker and return ID. This table is kept only
+    /// on disk.
     Return = 33,
     /// Cleaning runs and their receipts, by worker, return ID and run. This table is kept only on disk.
     Run = 34,
     /// The diagnostic text that explains why each worker is in Maintenance. This table is kept only on disk.
     Evidence = 35,
-    /// Ended jobs by return ID, newest first. This table is kept only on disk.
+    /// Ended jobs, newest first, keyed by the ID of the cleaning that followed each job. This table is kept only on
+    /// disk.
     Job = 36,
     /// The leased external resources, such as databases, that an agent may have reassigned to other workers, by agent.
     MovedResources = 37,
@@ -136,14 +139,15 @@ pub struct ReturnRow {
     pub job: Option<JobId>,
     /// The outcome that the holder of the preceding lease reported, if any.
     pub outcome: Option<JobOutcome>,
-    /// The moment at which the worker's return began.
+    /// The moment at which this cleaning of the worker began.
     pub began: Moment,
-    /// The result and end time of the worker's return, or `None` while it is in progress.
+    /// The result and end time of this cleaning of the worker, or `None` while it is in progress.
     pub end: Option<ReturnEnd>,
 }
 
 impl ReturnRow {
-    /// Builds the history row of the worker return that the cleaning run `cleaning` belongs to.
+    /// Builds the history row of a worker return (the cleaning of a worker for reuse) from the worker's `cleaning`
+    /// state. `end` is its result, or `None` while it is in progress.
     pub(crate) fn from_cleaning(worker: &WorkerId, cleaning: &Cleaning, end: Option<ReturnEnd>) -> Self {
         Self {
             worker: worker.clone(),
@@ -158,14 +162,14 @@ impl ReturnRow {
     }
 }
 
-/// The result and end time of a worker return.
+/// The result and end time of a worker return (the cleaning of a worker for reuse).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReturnEnd {
-    /// The result of the return.
+    /// How the cleaning of the worker ended.
     pub result: ReturnResult,
     /// The number of cleaning attempts used.
     pub attempts: u32,
-    /// The moment at which the worker's return ended.
+    /// The moment at which the cleaning of the worker ended.
     pub ended: Moment,
 }
 
@@ -236,12 +240,12 @@ pub fn worker_prefix(pool: &PoolId) -> Vec<u8> {
     key(Table::Worker, |key| key.text(pool.as_str()))
 }
 
-/// Returns the key of a worker return's row.
+/// Builds the storage key for the record of a worker return (the cleaning of a worker for reuse).
 pub fn return_key(worker: &WorkerId, return_id: Token) -> Vec<u8> {
     key(Table::Return, |key| key.worker(worker).number(return_id.0))
 }
 
-/// Returns the key prefix of all worker returns of a pool.
+/// Builds the prefix that the storage keys of all worker returns (cleanings of workers for reuse) in a pool share.
 pub fn return_prefix(pool: &PoolId) -> Vec<u8> {
     key(Table::Return, |key| key.text(pool.as_str()))
 }
@@ -251,7 +255,7 @@ pub fn run_key(worker: &WorkerId, return_id: Token, run: Token) -> Vec<u8> {
     key(Table::Run, |key| key.worker(worker).number(return_id.0).number(run.0))
 }
 
-/// Returns the key prefix of all runs of a worker return.
+/// Builds the storage key prefix for all attempts (runs) of one worker return (the cleaning of a worker for reuse).
 pub fn run_prefix(worker: &WorkerId, return_id: Token) -> Vec<u8> {
     key(Table::Run, |key| key.worker(worker).number(return_id.0))
 }
@@ -261,18 +265,19 @@ pub fn evidence_key(worker: &WorkerId) -> Vec<u8> {
     key(Table::Evidence, |key| key.worker(worker))
 }
 
-/// Returns the storage key of the ended job that preceded a worker return. The return ID is inverted so that the newest
-/// job sorts first.
+/// Builds the storage key of an ended job from `return_id`, the ID of the cleaning that followed the job. The ID's bits
+/// are inverted so that the newest job sorts first.
 pub fn ended_job_key(return_id: Token) -> Vec<u8> {
     key(Table::Job, |key| key.number(!return_id.0))
 }
 
-/// Returns the return ID in the storage key of an ended job, or `None` if the key is too short.
+/// Extracts from an ended job's storage key the ID of the cleaning that followed the job. Returns `None` if the key is
+/// too short.
 pub fn ended_job_return_id(key: &[u8]) -> Option<Token> {
     key.last_chunk::<8>().map(|inverted| Token(!u64::from_be_bytes(*inverted)))
 }
 
-/// Decodes the row of an ended job into its return ID and the job.
+/// Decodes the row of an ended job. Returns the ID of the cleaning that followed the job, and the job's record.
 pub fn decode_ended_job(key: &[u8], value: &[u8]) -> Result<(Token, EndedJob), RowError> {
     let return_id = ended_job_return_id(key).ok_or_else(|| RowError("the row's key is malformed".into()))?;
     Ok((return_id, decode(value)?))
@@ -288,7 +293,7 @@ pub fn decode_pool(value: &[u8]) -> Result<Pool, RowError> {
     decode(value)
 }
 
-/// Decodes the events of one revision, in ordinal order.
+/// Decodes the stored events of one log entry, in the order in which they happened.
 pub fn decode_events(value: &[u8]) -> Result<Vec<Event>, RowError> {
     decode(value)
 }
@@ -326,13 +331,13 @@ pub(crate) fn count_events(value: &[u8]) -> Result<(u32, LogTime), RowError> {
     postcard::take_from_bytes(body).map(|(head, _)| head).map_err(|error| RowError(error.to_string()))
 }
 
-/// Decodes the value of a worker return's row.
+/// Decodes the stored record of a worker return (the cleaning of a worker for reuse).
 pub fn decode_return(value: &[u8]) -> Result<ReturnRow, RowError> {
     decode(value)
 }
 
-/// Appends the encoding of a cleaning run's row. The report is passed separately from `row`, as the encoded receipt
-/// without its version byte and the receipt's digest.
+/// Appends the encoded history row of a cleaning run to `bytes`. The agent's report must be passed in `report` instead
+/// of `row`. It consists of the already encoded receipt, without its version byte, and the receipt's digest.
 pub(crate) fn append_run(row: &RunRow, report: Option<(&[u8], ReceiptDigest)>, bytes: &mut Vec<u8>) {
     append(row, bytes);
     if let Some((receipt, digest)) = report {
@@ -349,7 +354,7 @@ pub fn decode_run(value: &[u8]) -> Result<RunRow, RowError> {
     decode(value)
 }
 
-/// Decodes the value of an evidence row.
+/// Decodes the stored diagnostic text that explains why a worker is in Maintenance.
 pub fn decode_evidence(value: &[u8]) -> Result<Evidence, RowError> {
     decode(value)
 }
@@ -392,12 +397,12 @@ pub fn decode_count(key: &[u8], value: &[u8]) -> Result<(WaiterId, u32), RowErro
     Ok((WaiterId(u64::from_be_bytes(waiter)), decode(value)?))
 }
 
-/// Decodes the labels from the value of a label class's row.
+/// Decodes the stored labels of a label class (a group of workers with identical labels).
 pub fn decode_class(value: &[u8]) -> Result<Arc<crate::scheduling::selector::Labels>, RowError> {
     decode(value)
 }
 
-/// Returns the key of a label class's row.
+/// Returns the storage key of a label class (a group of workers with identical labels).
 pub fn class_key(pool: &PoolId, class: u32) -> Vec<u8> {
     key(Table::Class, |key| key.text(pool.as_str()).ordinal(class))
 }

@@ -99,8 +99,9 @@ impl<K: RowKey, V: Serialize> Slots<K, V> {
         at
     }
 
-    /// Loads a stored row with its known hash, which avoids encoding it again. It replaces the row in slot
-    /// `replaced_slot`, if given. Returns the slot and the change in the state digest.
+    /// Inserts a row that was read from storage, replacing the row in `replaced_slot` if that is given. The caller
+    /// passes the row's `hash`, so that it need not be encoded again. Returns the row's slot and the change in the
+    /// state checksum.
     pub(crate) fn load(&mut self, replaced_slot: Option<u32>, key: K, value: V, hash: RowHash) -> (u32, u128) {
         let slot = Slot { key, value, hash: hash.to_le_bytes(), changed: false, unwritten: false, stored: true };
         match replaced_slot {

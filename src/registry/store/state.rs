@@ -95,16 +95,17 @@ pub struct State {
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
     /// The most recent visits (temporary access without the lease) to each worker's jobs, oldest first.
     pub(crate) visits: Table<WorkerId, Vec<Visit>>,
-    /// The former holder that may still be using each lease-only worker. An expired row is removed when the worker's
-    /// next lease ends.
+    /// The former lease holder that may still be using each lease-only worker (one that runs no commands). An entry
+    /// whose deadline has passed stays until the worker's next lease ends.
     pub(crate) former_holders: Table<WorkerId, FormerHolder>,
     pub(crate) moved_resources: Table<AgentId, MovedResources>,
     /// The time at which the cluster was restored from a backup, if it was.
     pub(crate) restored_at: Table<(), LogTime>,
-    /// The annotations that the agent of a lease-only worker reported during a lease, which apply once that lease ends.
+    /// The new annotations that an agent reported for a lease-only worker (one that runs no commands) while it was
+    /// leased. They take effect when that lease ends.
     pub(crate) next_annotations: Table<WorkerId, Labels>,
-    /// The effective arrival time of each team's queued requests in a pool with fair sharing, keyed by the first of
-    /// those requests.
+    /// The time at which fair sharing treats a team's queued requests as having arrived, after it moved the team back
+    /// in the queue. Keyed by the team's frontmost request.
     pub(crate) since: Table<WaiterId, LogTime>,
     /// The queued request for which each preempted worker is being freed.
     pub(crate) asked: Table<WorkerId, WaiterId>,
@@ -116,8 +117,8 @@ pub struct State {
     pub(crate) fleets: Table<PoolId, Fleet>,
     pub(crate) host_statuses: Table<HostId, HostStatus>,
     pub(crate) controllers_seen: Table<PoolId, LogTime>,
-    /// The pools with fair sharing in which the current command may have made a queued request eligible. Empty between
-    /// commands.
+    /// The pools with fair sharing whose queues must be checked again, because the current command may have unblocked a
+    /// request. Empty between commands.
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
     pub(crate) cold: HistoryRows,
     pub(crate) index: Index,

@@ -33,7 +33,8 @@ pub struct Breaker {
     /// The time at which the circuit breaker opened, if it is open. Opening suspends a health probe, or reports a
     /// cleaning step as possibly faulty.
     pub open_since: Option<LogTime>,
-    /// The time from which the circuit breaker counts failures, which is the start of one of its counting intervals.
+    /// The time before which the circuit breaker ignores failures. Failures are counted in fixed-length intervals, and
+    /// this is always the start of one.
     pub counts_from: LogTime,
 }
 

@@ -34,7 +34,8 @@ pub struct JobKey {
 }
 
 impl JobKey {
-    /// Counts a worker that a job with this key left dirty. Returns `true` if this blocks the key.
+    /// Records that a job with this key (the label that groups related jobs) left `worker` dirty. Returns `true` if the
+    /// key has just reached the limit in `rules`, which blocks its further jobs.
     pub(crate) fn add_strike(&mut self, worker: &Arc<str>, rules: &FaultRules, now: LogTime) -> bool {
         self.workers.add_strike(worker.clone(), now, rules.window);
         let blocks = self.blocked.is_none() && self.workers.has_reached(rules.job_key_workers);

@@ -52,7 +52,8 @@ impl fmt::Display for MissedThresholds {
 }
 
 impl Thresholds {
-    /// Returns the threshold for `measure`, if it has one, tightened by the recovery margin if it is in `missed`.
+    /// Returns the health threshold that a worker must meet for `measure`, if the pool sets one. `missed` holds the
+    /// thresholds that the worker failed earlier, which are made stricter by the pool's recovery margin.
     pub(crate) fn effective_threshold(&self, measure: Measure, missed: MissedThresholds) -> Option<u64> {
         let bound = self.of(measure)?;
         let was_missed = missed.has(measure);

@@ -50,8 +50,8 @@ pub struct PoolOutage {
     pub since: LogTime,
 }
 
-/// Returns the cause under which a failure counts towards an outage, or `None` if a job or an operator took the worker
-/// out of service.
+/// Normalizes the reason why a worker is in Maintenance, so that workers with the same problem can be counted to detect
+/// a pool-wide outage. Returns `None` if a job or an operator took the worker out of service.
 ///
 /// A probe that failed and one whose result is unknown are the same cause.
 pub(crate) fn outage_cause(reason: &MaintenanceReason) -> Option<MaintenanceReason> {
@@ -65,9 +65,10 @@ pub(crate) fn outage_cause(reason: &MaintenanceReason) -> Option<MaintenanceReas
 }
 
 impl Worker {
-    /// Returns the cause of the worker's Maintenance if it would not be retried within [`OUTAGE_RETRY_INTERVAL`],
-    /// because its backoff has grown or it waits for an operator. If a pool outage has the same cause, the worker is
-    /// retried at once.
+    /// Returns why the worker is in Maintenance, but only if no retry is scheduled within [`OUTAGE_RETRY_INTERVAL`] of
+    /// its failure. If a pool-wide outage has the same cause, such a worker is retried at once.
+    ///
+    /// This applies to a worker whose backoff has grown or that waits for an operator.
     pub(crate) fn delayed_retry_cause(&self) -> Option<MaintenanceReason> {
         let WorkerState::Maintenance(maintenance) = &self.state else { return None };
         let retried_soon = maintenance.retry_at.is_some_and(|at| at <= self.entered.at + OUTAGE_RETRY_INTERVAL);
@@ -118,14 +119,15 @@ impl State {
         self.fails_on_most_workers(pool, cause) || (cause.class() == ReasonClass::Probe && nobody_passed)
     }
 
-    /// Returns the workers that failed for the cause of the pool's current outage and have a distant retry or none, so
-    /// that they can be retried immediately.
+    /// Returns the workers to retry immediately because the pool's current outage explains their failure. Otherwise
+    /// they would wait in Maintenance for a long backoff or for an operator.
     pub(crate) fn workers_to_retry_in_outage(&self, pool: &PoolId) -> Option<&std::collections::BTreeSet<WorkerId>> {
         let outage = self.pool_outage(pool).filter(|outage| self.is_excused(pool, &outage.cause, None))?;
         self.index.pools.get(pool)?.delayed_retries.get(&outage.cause)
     }
 
-    /// Replaces or removes a worker's failed check, and returns the previous one.
+    /// Stores `check` as the record of the check that a worker last failed, or deletes the record if `check` is `None`.
+    /// Updates the pool's counts of failing workers, and returns the previous record.
     pub(crate) fn set_failed_check(&mut self, id: &WorkerId, check: Option<FailedCheck>) -> Option<FailedCheck> {
         let previous = self.failed_checks.remove(id);
         if previous.is_none() && check.is_none() {

@@ -19,8 +19,8 @@ use crate::time::LogTime;
 /// The recent results of a pool's jobs. The row is created by the pool's first failed job.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct JobResults {
-    /// The time and the worker of the first success after the pool's latest failure. Further successes would not
-    /// change any decision, so they are not written.
+    /// When and on which worker a job first succeeded after the pool's latest failed job. Later successes are not
+    /// stored, because they would not affect which workers are quarantined.
     pub(crate) last_success: Option<(LogTime, Arc<str>)>,
     /// The jobs that have failed since any job last succeeded.
     pub(crate) streak: Option<FailureStreak>,
@@ -35,8 +35,8 @@ pub(crate) struct FailureStreak {
 }
 
 impl State {
-    /// Returns `true` if the worker may be quarantined: a job succeeded on another worker during this worker's streak
-    /// of failed jobs, and the pool can spare it.
+    /// Returns `true` if the worker may be taken out of service because its jobs keep failing. A job must have
+    /// succeeded on another worker since the failures began. At most half of a pool may be quarantined in this way.
     pub(crate) fn may_quarantine(&self, worker: &Worker) -> bool {
         let pool = &worker.id.pool;
         let last_success = self.job_results.get(pool).and_then(|results| results.last_success.as_ref());
@@ -48,7 +48,8 @@ impl State {
         is_outlier && index.quarantined < index.non_retired_count() / 2
     }
 
-    /// Returns the pool's streak of failed jobs, if it is recent and at least as long as `faults.worker_jobs`.
+    /// Returns the current series of consecutive failed jobs across a whole pool. Returns `None` if it is shorter than
+    /// the pool's `faults.worker_jobs` setting, or if its last failure is older than `faults.window`.
     pub(crate) fn pool_failure_streak(&self, pool: &PoolId) -> Option<FailureStreak> {
         let rules = &self.pool(pool)?.spec.faults;
         let streak = self.job_results.get(pool)?.streak?;

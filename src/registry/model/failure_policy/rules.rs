@@ -14,7 +14,8 @@ use crate::violation::Violations;
 pub mod bounds {
     use crate::time::Millis;
 
-    /// The most failures counted in one record, and therefore the highest failure limit that a pool may set.
+    /// The maximum length of a list of recent failures, such as a worker's failed jobs. It is therefore also the
+    /// highest failure limit that a pool may set.
     pub const STRIKES_MAX: u32 = 32;
     /// The longest retry delay or counting window. Failures older than a month say nothing about the present.
     pub const WINDOW_MAX: Millis = Millis::hours(24 * 30);
@@ -151,7 +152,8 @@ impl MaintenanceRules {
 }
 
 impl FaultRules {
-    /// Returns the key of a job with these labels, or `None` if the key label is missing or empty.
+    /// Returns a job's key, which is the value of the label that groups related jobs for counting failures. Returns
+    /// `None` if that label is missing from `labels` or empty.
     pub fn key_of<'a>(&self, labels: &'a Labels) -> Option<&'a Arc<str>> {
         labels.get(&self.job_key).filter(|key| !key.is_empty())
     }

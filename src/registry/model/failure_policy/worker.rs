@@ -25,8 +25,8 @@ pub struct FailureRecord {
     /// The number of leases that must still succeed before the worker counts as recovered, or 0 if it is not on
     /// probation.
     pub probation: u32,
-    /// The times that the worker entered Maintenance because of a failure, each identified by its reason and return ID.
-    /// They are used to detect flapping.
+    /// The recent failures that sent the worker to Maintenance, each identified by its reason and the ID of the failed
+    /// cleaning. They reveal a worker that keeps failing and recovering.
     pub outages: Strikes,
     /// The probes and steps that sent the worker to Maintenance.
     pub culprits: Strikes<Culprit>,
@@ -82,8 +82,11 @@ impl Worker {
         });
     }
 
-    /// Updates the worker's probation after it passed a cleaning. A successful retry out of Maintenance starts a
-    /// probation, each successful lease shortens it, and its end resets the retry backoff.
+    /// Updates the worker's probation after it passed a cleaning. Probation is the number of leases that must succeed
+    /// before a worker that came back from Maintenance counts as recovered.
+    ///
+    /// A successful retry out of Maintenance starts a probation, each successful lease shortens it, and its end resets
+    /// the retry backoff.
     pub(crate) fn record_recovery(&mut self, rules: &MaintenanceRules, breaker: &BreakerRules, now: LogTime) {
         if self.retries == 0 && self.rare.is_none() {
             return;
@@ -105,8 +108,8 @@ impl Worker {
         });
     }
 
-    /// Counts a failure that sends the worker to Maintenance toward the flap limit. A failed retry is not counted,
-    /// because it continues the earlier failure.
+    /// Records that a failure is sending the worker to Maintenance, to detect a worker that keeps failing and
+    /// recovering. A failed retry is not recorded, because it continues the earlier failure.
     pub(crate) fn record_maintenance_entry(
         &mut self,
         reason: &MaintenanceReason,
@@ -136,14 +139,17 @@ impl Worker {
         }
     }
 
-    /// Resets the worker's backoff, probation and flap count.
+    /// Forgets the worker's earlier stays in Maintenance. This resets its retry backoff, the number of successful
+    /// leases that it needs to count as recovered, and the count of how often it has failed.
     pub(crate) fn reset_retries(&mut self) {
         self.retries = 0;
         self.edit_rare_fields(|rare| (rare.failures.probation, rare.failures.outages) = (0, Strikes::new()));
     }
 
-    /// Clears the worker's failures and any declaration that it is unfit when an operator resumes it. The failures
-    /// counted for the pool's circuit breakers stay, since they concern the checks rather than the worker.
+    /// Clears the worker's recorded failures and any report that it is broken or not reusable. Called when an operator
+    /// puts the worker back into service.
+    ///
+    /// The failures counted for the pool's circuit breakers stay, since they concern the checks rather than the worker.
     pub(crate) fn reset_failures(&mut self) {
         (self.broken, self.do_not_reuse, self.retries) = (false, false, 0);
         self.edit_rare_fields(|rare| {

@@ -66,7 +66,8 @@ impl StoredPlacement {
         }
     }
 
-    /// Reverses [`Self::pack`]. Fails for a value that `pack` would have encoded differently.
+    /// Converts the stored form back into a pool's placement, failure and host settings. Fails if the value is not
+    /// canonical, which means that [`Self::pack`] would encode these settings differently.
     fn unpack(&self) -> Result<(Placement, FailureOptions, HostRules), &'static str> {
         let (policy, settings) = match self {
             Self::LeastRecentlyUsed => (Policy::LeastRecentlyUsed, &[][..]),

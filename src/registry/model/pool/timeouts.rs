@@ -139,16 +139,17 @@ impl PoolSpec {
         candidates.into_iter().find(gives_same_values).unwrap_or(all_set)
     }
 
-    /// Returns `true` if the plan has the built-in steps with their default timeouts, whatever `lease.stop_grace` is.
-    /// Releases before 0.4.0 stored and printed such plans.
+    /// Returns `true` if the cleaning plan has the built-in steps with their default timeouts, not adjusted for the
+    /// pool's `lease.stop_grace` setting. Releases before 0.4.0 stored and printed such plans.
     pub fn has_default_step_timeouts(&self) -> bool {
         let mut default = self.plan.clone();
         default.scale_built_in_steps(self.cleaning.timeout, None);
         self.plan.has_built_in_steps() && default == self.plan
     }
 
-    /// Returns these settings with the fixed defaults of releases before 0.4.0 replaced by derived values. If those do
-    /// not fit into a `cleaning.timeout` that was set, the timeouts stay as they are.
+    /// Returns a copy of these pool settings in which the fixed default timeouts of releases before 0.4.0 are
+    /// recomputed from the other settings. Keeps the old timeouts if the new ones would exceed an explicit
+    /// `cleaning.timeout`.
     #[must_use]
     pub fn with_upgraded_timeouts(&self) -> Self {
         let plan = &self.plan;
@@ -194,7 +195,8 @@ impl PoolSpec {
         self.cleaning.timeout.clamp(Self::default().cleaning.queue_max, bounds::CLEANING_DEADLINE_MAX)
     }
 
-    /// Sets the grace period and the steps' timeouts, without regard to `cleaning.timeout`.
+    /// Computes the grace period for stopping a job and the timeouts of the cleaning steps, where `derived` lists them
+    /// as unset. The results may exceed the overall `cleaning.timeout`.
     fn derive_step_timeouts(&mut self, derived: DerivedTimeouts) {
         if derived.stop_grace {
             let shortest = self.plan.stop_steps().map(|step| step.timeout).min();
@@ -288,15 +290,16 @@ impl CleaningPlan {
         }
     }
 
-    /// Returns a `cleaning.timeout` in which every step and the check can use all of their time.
+    /// Returns a value for `cleaning.timeout` that lets every cleaning step and the health checks use their full
+    /// timeouts.
     fn sufficient_run_timeout(&self) -> Millis {
         let retries = self.steps.iter().map(|step| times(TRY_OVERHEAD, step.retries));
         let check = self.check_timeout.max(DEFAULT_CHECK_TIMEOUT);
         sum([self.budget(), sum(retries), check, REPORT_TIME]).max(DEFAULT_RUN_TIMEOUT)
     }
 
-    /// Returns the time, in whole seconds, that a check takes if each probe fails as often as it may, then passes, and
-    /// uses its whole timeout in every try.
+    /// Returns the time that the health checks need if every probe is slow, rounded up to whole seconds. It assumes
+    /// that each probe fails as often as allowed before it passes, and that every try uses its whole timeout.
     fn time_for_all_tries(&self) -> Millis {
         let probes = self.probes.iter().map(|probe| {
             let tries = probe.failure_threshold.saturating_sub(1).saturating_add(probe.success_threshold);
@@ -306,9 +309,10 @@ impl CleaningPlan {
         Millis(sum(probes).plus(MEASURE_TIME).0.div_ceil(1_000).saturating_mul(1_000))
     }
 
-    /// Returns the shortest `check_timeout` that leaves room for the configured timing of all health probes. It covers
-    /// the delays before the probes can pass, plus either the longest single try or the longest series of quick
-    /// failures. Default periods and timeouts do not count.
+    /// Returns the shortest `check_timeout` that leaves room for the configured timing of all health probes.
+    ///
+    /// It covers the delays before the probes can pass. To these it adds the longest single try or the longest series
+    /// of quick failures, whichever is longer. Periods and timeouts that have their default values are ignored.
     fn shortest_check_timeout(&self) -> Millis {
         let mut unavoidable = Millis(0);
         let mut longest = Millis(0);

@@ -35,8 +35,9 @@ pub struct Maintenance {
 /// ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Offer {
-    /// The number of times that the pool's placement policy had changed when the worker became free. Lower numbers sort
-    /// first, so a policy change needs no re-sorting. Workers on managed hosts have the maximum, and sort last.
+    /// How often the pool's policy for choosing workers had changed when this worker became free. Workers with lower
+    /// numbers are chosen first, so a policy change needs no re-sorting. Workers on managed hosts get the maximum
+    /// value, and are chosen last.
     pub policy_changes: u32,
     /// The rank that the pool's placement policy assigned.
     pub rank: u64,
@@ -47,7 +48,7 @@ pub struct Offer {
 pub enum WorkerState {
     /// The worker is being cleaned. See [`StateKind::Cleaning`].
     Cleaning(Box<Cleaning>),
-    /// The worker is clean but not yet offered. See [`StateKind::Ready`].
+    /// The worker is clean but cannot be leased yet. See [`StateKind::Ready`].
     Ready {
         /// The time at which the worker's cleaning receipt was accepted.
         cleaned_at: LogTime,
@@ -56,7 +57,8 @@ pub enum WorkerState {
     Available {
         /// The time at which the worker's cleaning receipt was accepted.
         cleaned_at: LogTime,
-        /// The time of the next idle check, if the pool has idle checks or a `max_age`.
+        /// The time at which the worker is cleaned and checked again if it stays idle. `None` if the pool sets neither
+        /// `idle_check` nor `max_age`.
         idle_check_at: Option<LogTime>,
         /// The worker's sort key among the free workers that have the same labels.
         offer: Offer,
@@ -74,11 +76,11 @@ pub enum WorkerState {
     Retired {
         /// The reason why the worker was retired.
         reason: RetiredReason,
-        /// The time from which the retired worker's row may be deleted. If the agent is disconnected and has not
-        /// acknowledged the retirement, this is `retention.lost` after its last session.
+        /// The time from which the retired worker's record may be deleted. If a disconnected agent has yet to
+        /// acknowledge the retirement, this is the end of its last session plus the pool's `retention.lost` setting.
         remove_at: LogTime,
-        /// Whether the agent has acknowledged the retirement. While the agent is connected, the row is kept until it
-        /// does, unless the worker was retired as lost.
+        /// Whether the agent has acknowledged the retirement. While the agent is connected, the worker's record is kept
+        /// until this is set. Workers that were retired as lost need no acknowledgment.
         acknowledged: bool,
     },
 }

@@ -28,8 +28,8 @@ pub enum RunStage {
     Started,
 }
 
-/// The state of a worker that is being cleaned: its current cleaning run and the return (the whole series of runs) that
-/// the run belongs to.
+/// The state of a worker that is being cleaned. It describes the current run (one execution of the cleaning plan) and
+/// the whole cleaning, which is called a return and may take several runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cleaning {
     /// The ID of the return (the cleaning of the worker for reuse), which equals the fencing token of its first
@@ -37,7 +37,7 @@ pub struct Cleaning {
     pub return_id: Token,
     /// The fencing token of the current cleaning run.
     pub run: Token,
-    /// The attempt number within this return, starting at 1. It is not used for fencing.
+    /// The number of the current attempt to clean the worker, starting at 1. It is not used to detect stale reports.
     pub attempt: u32,
     /// The number of times that the cleaning run was restarted in this attempt because the agent reconnected.
     pub replaced: u32,
@@ -63,7 +63,7 @@ pub struct Cleaning {
     pub queued: Option<Moment>,
     /// The moment at which the agent reported the run as started.
     pub started: Option<Moment>,
-    /// The moment at which the worker's return began.
+    /// The moment at which this cleaning of the worker began with its first attempt.
     pub began: Moment,
     /// The job of the preceding lease, if any.
     pub job: Option<JobId>,
@@ -100,8 +100,8 @@ pub enum Verdict {
     Replaced,
     /// The worker was lost while the cleaning run was open.
     Lost,
-    /// The cleaning run was replaced by another. This happens when an operator holds the worker for inspection or
-    /// resumes it, which changes the steps to run, or when a former lease holder's return lets the cleaning start
+    /// The cleaning run was replaced by another. Either an operator changed the required steps by holding the worker
+    /// for inspection or resuming it, or a former lease holder gave the worker back, so that cleaning can start
     /// earlier.
     Overtaken,
 }

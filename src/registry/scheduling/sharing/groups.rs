@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use super::LimitCounterKeys;
 
-/// An ordered set of members `T`, grouped by owner `O` and by the pool limits that apply to them. It uses two flat
-/// sets, because a set per owner would take three times the memory.
+/// An ordered set of queued requests `T`, grouped by their owner `O`, such as a team, and by the pool limits on workers
+/// held at once that apply to them. It uses two flat sets, because a set per owner would take three times the memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct GroupsByLimit<O, T> {
     members: BTreeSet<(O, LimitCounterKeys, T)>,
@@ -33,13 +33,15 @@ impl<O: Ord + Clone, T: Ord + Copy + Default> GroupsByLimit<O, T> {
         }
     }
 
-    /// Returns the first member of each of an owner's groups, in order.
+    /// Returns the lowest-sorting queued request in each group of `owner`, in ascending order, with the group's limits.
+    /// A group holds the owner's requests to which the same pool limits apply.
     pub(super) fn first_members_of(&self, owner: &O) -> impl Iterator<Item = (T, &LimitCounterKeys)> {
         let from = self.fronts.range((owner.clone(), T::default(), LimitCounterKeys::default())..);
         from.take_while(move |(of, ..)| of == owner).map(|(_, member, counters)| (*member, counters))
     }
 
-    /// Returns the first member of each group of every owner.
+    /// Returns the lowest-sorting queued request in every group, with the group's limits. A group holds the requests
+    /// that have the same owner, such as a team, and the same pool limits.
     pub(super) fn first_members(&self) -> impl Iterator<Item = (T, &LimitCounterKeys)> {
         self.fronts.iter().map(|(_, member, counters)| (*member, counters))
     }

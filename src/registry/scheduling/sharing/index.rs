@@ -22,10 +22,11 @@ use crate::time::LogTime;
 /// A queue key that sorts before all others, for use as a range bound.
 static MIN_QUEUE_KEY: LazyLock<QueueKey> = LazyLock::new(QueueKey::default);
 
-/// The number of leases on workers of each label class.
+/// The number of leased workers in each label class (a group of workers with identical labels), by class number.
 pub(crate) type LeasesByClass = BTreeMap<u32, u64>;
 
-/// The order in which leases are preempted, greatest first: whether the lease is already draining, and then its epoch.
+/// The sort key for choosing leases to preempt, of which the greatest is chosen first. It holds whether a drain is
+/// already ending the lease, and the lease's fencing token, which is greater for newer leases.
 pub(crate) type PreemptionOrder = (bool, Token);
 
 /// The in-memory index from which fair sharing decides whose turn it is in one pool.
@@ -68,7 +69,9 @@ impl FairShareIndex {
         known.filter(|known| **known == party).cloned().unwrap_or(party)
     }
 
-    /// Adds (`delta` = 1) or removes (`delta` = -1) a lease from the counts. Returns `true` if any limit applies to it.
+    /// Adds a lease (`delta` = 1) to the worker counts of its team and of the pool limits that apply to it, or removes
+    /// it (`delta` = -1). `worker` holds the worker's labels, and `class` is the number of that label set. Returns
+    /// `true` if any limit applies.
     pub(crate) fn adjust_lease_count(&mut self, class: u32, worker: &Labels, job_labels: &Labels, delta: i64) -> bool {
         let party = self.party(job_labels);
         let counters = self.sharing.counters(job_labels);
@@ -146,8 +149,11 @@ impl FairShareIndex {
         }
     }
 
-    /// Adds or removes a queued request as one for which jobs may be preempted. If jobs are already being preempted for
-    /// it, updates the limit capacity set aside for it instead.
+    /// Adds a queued request for `count` workers to the list of requests that may preempt running jobs, or removes it
+    /// if `insert` is false.
+    ///
+    /// If jobs are already being preempted for the request, this instead reserves or releases room for its workers
+    /// within the pool's limits.
     fn update_preempting_waiter(&mut self, waiter: &Waiter, count: u32, insert: bool) {
         if self.sharing.make_way.is_none() || self.sharing.makes_way(&waiter.job_labels) {
             return;
@@ -170,7 +176,8 @@ impl FairShareIndex {
         }
     }
 
-    /// Records that a worker is being freed for a queued request, or removes that record if `insert` is false.
+    /// Records that the job on `worker` is being preempted for the queued request `waiter`, which wants `count`
+    /// workers. Removes that record if `insert` is false.
     pub(crate) fn update_promised_worker(&mut self, waiter: &Waiter, count: u32, worker: &Arc<str>, insert: bool) {
         self.update_preempting_waiter(waiter, count, false);
         let pair = (waiter.id, worker.clone());
@@ -187,8 +194,8 @@ impl FairShareIndex {
         self.asked.range((waiter, Arc::default())..).take_while(move |(of, _)| *of == waiter).map(|(_, name)| name)
     }
 
-    /// Lists a worker's lease as preemptible, with `leaving` saying whether it is already draining. `None` removes the
-    /// lease from the list.
+    /// Updates the entry for worker `name` in the index of leases that can be preempted. `leaving` says whether a drain
+    /// is already ending the lease, or is `None` to remove the entry.
     pub(crate) fn update_preemptible_lease(
         &mut self,
         class: u32,
@@ -205,8 +212,8 @@ impl FairShareIndex {
         }
     }
 
-    /// Sets the effective arrival time of a team's preemptible or non-preemptible requests (`party`) in one queue and
-    /// returns the first of them, or `None` if the party has no request there.
+    /// Makes the requests of `party` (a team's preemptible or non-preemptible jobs) in queue `key` count as having
+    /// arrived no earlier than `since`. Returns the one nearest the front, or `None` if the party has no request there.
     pub(crate) fn set_waiting_since(
         &mut self,
         party: &TeamJobGroup,
@@ -216,8 +223,9 @@ impl FairShareIndex {
         self.lanes.get_mut(key)?[usize::from(party.makes_way)].set_waiting_since(&party.team, since)
     }
 
-    /// Returns the queues in which `party` (a team's preemptible or non-preemptible jobs) has waiting requests, each
-    /// with the effective arrival time of those requests.
+    /// Returns the queues in which `party` (a team's preemptible or non-preemptible jobs) has waiting requests. If fair
+    /// sharing has moved the party back in a queue, the entry includes the time at which its requests count as having
+    /// arrived.
     pub(crate) fn waiting_queues_of<'a>(
         &'a self,
         party: &'a TeamJobGroup,
@@ -242,8 +250,9 @@ impl FairShareIndex {
             .flat_map(|(_, counters)| counters.iter())
     }
 
-    /// Returns the limit that holds back a request for `count` workers at position `at`, if any. The limit either has
-    /// too little capacity or reserves it for an earlier multi-worker waiter.
+    /// Returns a pool limit among `counters` that has no room for a request for `count` workers, if there is one. `at`
+    /// is the request's preemptibility and queue position. Room that is reserved for multi-worker requests ahead of it
+    /// counts as taken.
     pub(crate) fn blocking_limit<'a>(
         &self,
         pool: &PoolIndex,
@@ -264,8 +273,8 @@ impl FairShareIndex {
         room.saturating_sub(first.filter(|(keeper, _)| *keeper < at).map_or(0, |(_, count)| u64::from(count)))
     }
 
-    /// Returns `true` if a queue has a request of the given preemptibility that can be served: no limit blocks it, and
-    /// the pool has enough workers for it.
+    /// Returns `true` if queue `key` has a request that no pool limit blocks and that the pool has enough workers for.
+    /// Considers only preemptible requests if `makes_way` is true, and only the others if it is false.
     pub(crate) fn has_eligible_waiter(&self, pool: &PoolIndex, key: &QueueKey, makes_way: bool) -> bool {
         let is_held = |place, counters| self.blocking_limit(pool, counters, key.1, (makes_way, place)).is_some();
         let lane = &self.lanes[key][usize::from(makes_way)];
@@ -284,7 +293,8 @@ impl FairShareIndex {
         (count, first.map(|(_, id)| id))
     }
 
-    /// Returns the request that fair sharing serves first among these queues, all of which must match the same worker.
+    /// Chooses the request that gets a worker under fair sharing, and returns its sort key. `keys` are the competing
+    /// queues, which must all match that worker. Teams that have gone unserved since before `late_before` go first.
     pub(crate) fn first_in_turn(
         &mut self,
         pool: &PoolIndex,
@@ -319,8 +329,8 @@ impl FairShareIndex {
         open.iter().filter_map(first).min()
     }
 
-    /// Returns the longest-waiting waiter of a queue for which a job may be preempted, provided that it was queued no
-    /// later than `queued_by`.
+    /// Finds the oldest request in queue `key` that may preempt a running job, and returns its arrival time and ID.
+    /// Requests that arrived after `queued_by` are ignored.
     pub(crate) fn first_preempting_waiter(
         &self,
         pool: &PoolIndex,
@@ -339,7 +349,8 @@ impl FairShareIndex {
         overdue.find(|(_, counters)| counters.iter().all(has_room)).map(|(asker, _)| asker)
     }
 
-    /// Returns the workers of the first `count` leases to preempt for a queue's waiters.
+    /// Chooses up to `count` workers whose jobs can be preempted for the requests in `queue`, and returns their names.
+    /// Prefers leases that a drain is already ending, and then the newest leases.
     pub(crate) fn preemption_victims(&self, queue: &WaitQueue, count: usize) -> Vec<&Arc<str>> {
         let fitting = self.yielding.iter().filter(|(class, _)| queue.classes.contains(class));
         let mut leases: Vec<_> = fitting.flat_map(|(_, leases)| leases.iter().rev().take(count)).collect();

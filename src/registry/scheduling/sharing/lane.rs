@@ -15,13 +15,16 @@ use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::waiter::{Place, Waiter, rank};
 use crate::time::LogTime;
 
-/// The number of sorted orders of the waiting teams that are cached per queue. Each new lease must update all of them.
+/// The maximum number of rankings of the waiting teams that a queue caches. Each ranks the teams by how many of a
+/// different set of workers they hold, and every new lease must update all of them.
 const MAX_CACHED_TEAM_ORDERS: usize = 4;
 
-/// The selector for the workers that are counted when teams are compared, or `None` to count none.
+/// Selects the workers that count when fair sharing compares how many workers each team holds. `None` counts no
+/// workers, so that all teams tie.
 pub(super) type WorkerScope = Option<Arc<Selector>>;
 
-/// The preemptible or the non-preemptible waiters of one queue, which all want the same number of the same workers.
+/// The waiting requests of one queue, grouped by team. They all ask for the same kind and number of workers. Each queue
+/// has one of these for its preemptible jobs and one for its other jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct WaitersByTeam {
     /// The queued requests of each team, with their positions and arrival times.
@@ -40,8 +43,8 @@ pub(super) struct TeamLine {
     pub(super) first: Place,
     /// The arrival time of the team's first waiting request.
     queued_at: LogTime,
-    /// The effective arrival time of the team's requests, which breaks ties between teams that hold equally many
-    /// workers. `None` until the team is served or delayed.
+    /// The earliest time at which the team's requests count as having arrived, which breaks ties between teams that
+    /// hold equally many workers. `None` until the team is moved back in the queue, for example after it got a worker.
     pub(super) since: Option<LogTime>,
 }
 
@@ -52,8 +55,8 @@ struct TeamOrderCache(Vec<SortedTeams>);
 struct SortedTeams {
     scope: WorkerScope,
     has: BTreeMap<Team, u64>,
-    /// The waiting teams, ordered by the number of workers that they hold, their effective rank and their first
-    /// request.
+    /// The waiting teams in the order in which they are served. They are sorted by the number of workers that they
+    /// hold, then by adjusted arrival time and priority, and then by the queue position of their frontmost request.
     turns: BTreeSet<(u64, u64, Place, Team)>,
 }
 
@@ -130,8 +133,8 @@ impl WaitersByTeam {
         (before, after)
     }
 
-    /// Sets the effective arrival time of a team's requests and returns the first of them, or `None` if the team has no
-    /// request here.
+    /// Makes a team's requests in this queue count as having arrived no earlier than `since`. Returns the one nearest
+    /// the front, or `None` if the team has no request here.
     pub(super) fn set_waiting_since(&mut self, team: &Team, since: LogTime) -> Option<WaiterId> {
         let line = *self.lines.get(team)?;
         let workers_held = |_: &Team, _: &WorkerScope| unreachable!("the line is in every order");
@@ -167,7 +170,8 @@ impl WaitersByTeam {
         }
     }
 
-    /// Updates the cached orders of the waiting teams after one of them has gained or lost a worker with these labels.
+    /// Updates the cached rankings of the waiting teams by workers held, after `team` has gained (`delta` = 1) or lost
+    /// (`delta` = -1) a worker. `worker` holds that worker's labels.
     pub(super) fn adjust_lease_count(&mut self, team: &Team, worker: &Labels, delta: i64) {
         let line = *self.lines.get(team).expect("the caller has found the team's queue");
         for order in &mut self.orders.0 {
@@ -178,8 +182,8 @@ impl WaitersByTeam {
         }
     }
 
-    /// Sorts the waiting teams by the number of workers that they hold within `scope`, unless that order is already
-    /// cached.
+    /// Sorts the waiting teams by how many workers they hold and caches the order, unless it is already cached. Only
+    /// workers that match the selector `scope` count, and `workers_held` returns their number for a team.
     pub(super) fn ensure_sorted(&mut self, scope: &WorkerScope, workers_held: &dyn Fn(&Team, &WorkerScope) -> u64) {
         let orders = &mut self.orders.0;
         let order = match orders.iter().position(|order| order.scope == *scope) {
@@ -198,8 +202,8 @@ impl WaitersByTeam {
         orders.insert(0, order);
     }
 
-    /// Returns the request that fair sharing serves first. `ensure_sorted` must have been called for the search's
-    /// scope.
+    /// Returns the sort key of the request that fair sharing serves next from this queue, or `None` if none is
+    /// eligible. Call `ensure_sorted` with `search.scope` first.
     pub(super) fn next_waiter(&self, search: &NextWaiterSearch<'_>) -> Option<FairShareRank> {
         let NextWaiterSearch { makes_way, late_before, .. } = *search;
         let open = |team: &Team| {
@@ -234,8 +238,9 @@ impl WaitersByTeam {
     }
 }
 
-/// Returns the lowest fair-share sort key among teams that are sorted by the key of their first request. If a limit
-/// blocks that request, `actual` gives the key of the team's next eligible request, or `None`.
+/// Returns the lowest sort key among the teams' eligible requests. `sorted` lists the teams in ascending order, each
+/// with the key of its frontmost request. A pool limit may block that request, so `actual` returns the key of the
+/// team's best unblocked request, if any.
 fn lowest_fair_share_rank<'a>(
     sorted: impl Iterator<Item = (FairShareRank, &'a Team)>,
     actual: impl Fn(FairShareRank, &Team) -> Option<FairShareRank>,

@@ -51,8 +51,9 @@ impl Worker {
 }
 
 impl State {
-    /// Updates the fair-sharing index after a worker has changed. This must run before the other indexes are updated,
-    /// since they may remove the worker's class.
+    /// Updates the fair-sharing index after a worker has changed. `before` describes the lease that the worker had
+    /// until then, if any. Call this before updating the other indexes, since they may remove the record of the
+    /// worker's old labels.
     pub(crate) fn update_sharing_index_for_worker(&mut self, id: &WorkerId, before: Option<LeaseSharingFields>) {
         let Some(share) = self.index.shares.get_mut(&id.pool) else { return };
         let worker = self.workers.get(id).expect("only workers that exist are changed");
@@ -94,8 +95,8 @@ impl State {
         update_preemptible_lease(share, self.workers.get(id).expect("the caller has found the worker"), to.is_some());
     }
 
-    /// Adds a queued request to the fair-sharing index after the other indexes have it, or removes it before its row is
-    /// deleted.
+    /// Adds a queued request to the fair-sharing index, or removes it if `insert` is false. When adding, update the
+    /// other indexes first. When removing, call this before the request's row is deleted.
     pub(crate) fn update_sharing_index_for_waiter(&mut self, pool: &PoolId, id: WaiterId, insert: bool) {
         let Some(share) = self.index.shares.get(pool) else { return };
         for name in share.workers_being_freed_for(id).cloned().collect::<Vec<_>>() {
@@ -116,8 +117,8 @@ impl State {
         }
     }
 
-    /// Sets the effective arrival time of a team's preemptible or non-preemptible requests (`party`) in one queue, if
-    /// it has any there.
+    /// Makes the requests of `party` (a team's preemptible or non-preemptible jobs) in queue `key` count as having
+    /// arrived no earlier than `since`, and stores that time. Does nothing if the party has no request there.
     pub(crate) fn set_waiting_since(&mut self, pool: &PoolId, party: &TeamJobGroup, key: &QueueKey, since: LogTime) {
         if let Some(first) =
             self.index.shares.get_mut(pool).and_then(|share| share.set_waiting_since(party, key, since))
@@ -173,7 +174,8 @@ impl State {
     }
 }
 
-/// Adds a worker to the list of preemptible leases or removes it, depending on its current state.
+/// Updates whether the fair-sharing index lists this worker's lease as one that can be preempted. `is_taken` says that
+/// the worker is already being freed for a queued request, which excludes it.
 fn update_preemptible_lease(share: &mut FairShareIndex, worker: &Worker, is_taken: bool) {
     let Some(lease) = worker.lease().filter(|_| share.sharing.make_way.is_some()) else { return };
     let leaving = worker.drain.is_some();

@@ -39,7 +39,8 @@ pub struct Usage {
 pub(crate) struct LeaseUsage {
     pub(crate) took: Millis,
     pub(crate) made_way: bool,
-    /// Whether the lease is representative enough to count toward the average duration.
+    /// Whether the lease counts toward the team's average lease duration. It does if its holder ended it and the job
+    /// was not preemptible.
     pub(crate) is_usual: bool,
 }
 
@@ -83,7 +84,8 @@ impl State {
         }
     }
 
-    /// If a pool has reached its limit on teams, merges the least recently active tenth into [`OTHER_TEAMS`].
+    /// Makes room in a pool's usage statistics if they track the maximum number of teams. Merges the usage of the least
+    /// recently active 10% of the teams into the single entry [`OTHER_TEAMS`].
     fn make_room_for_team(&mut self, pool: &PoolId) {
         if self.usage(pool).count() < limits::TEAMS_PER_POOL_MAX {
             return;

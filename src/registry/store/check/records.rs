@@ -13,8 +13,8 @@ use crate::store::state::State;
 use crate::time::LogTime;
 
 impl State {
-    /// Checks the `no_lost_worker` and `resumed_return` guarantees: a worker has an unfinished return exactly while it
-    /// is Cleaning.
+    /// Checks that the history has as many unfinished worker returns (cleanings of workers for reuse) as there are
+    /// workers in the Cleaning state. This is part of the `no_lost_worker` and `resumed_return` guarantees.
     pub(super) fn check_returns(&self) -> CheckResult {
         let cleaning = self.workers.iter().filter(|(_, worker)| worker.cleaning().is_some()).count();
         let open = self.cold.open_return_count(&self.workers);
@@ -60,7 +60,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks that failed checks belong to out-of-service workers, and that no failure record outlives its pool.
+    /// Verifies that every worker with a recorded failed check is out of service, and that no failure records remain
+    /// for deleted pools.
     pub(super) fn check_failure_records(&self) -> CheckResult {
         for (id, check) in self.failed_checks.iter() {
             let kind = self.workers.get(id).map(|worker| worker.state.kind());

@@ -122,8 +122,8 @@ impl State {
     }
 }
 
-/// Checks that a worker may be offered (the `one_door` guarantee): its newest cleaning run found it clean, and nothing
-/// has happened since.
+/// Checks that a worker is fit to be leased: its newest cleaning run found it clean, and it has not been used since.
+/// This is the guarantee named `one_door`.
 fn check_verified_clean(worker: &Worker, cleaned_at: LogTime, now: LogTime) -> CheckResult {
     let passed = worker.closed.as_ref().is_some_and(|closed| {
         closed.run == worker.token && closed.verdict == RunVerdict::Clean && closed.to == StateKind::Ready
@@ -168,8 +168,8 @@ fn check_not_offered(worker: &Worker, kind: StateKind) -> CheckResult {
     ensure(worker.rare.as_deref() != Some(&RareFields::default()), || "its rare fields are allocated but empty".into())
 }
 
-/// Checks that only a worker retried out of Maintenance is on probation, that its lease records this, and that its
-/// failure counts are bounded.
+/// Checks a worker's failure record. Its lists of failures must be bounded. The worker may be on probation only after a
+/// retry brought it back from Maintenance, and its lease must say whether it is.
 fn check_failures(worker: &Worker) -> CheckResult {
     let failures = worker.failures();
     let left = failures.probation;
@@ -182,8 +182,8 @@ fn check_failures(worker: &Worker) -> CheckResult {
     ensure(counts.iter().all(|count| *count <= STRIKES_MAX as usize), || format!("{counts:?} strikes are kept"))
 }
 
-/// Checks that the operator actions recorded on a worker (drains, scheduled state changes and releases) are consistent
-/// with its state.
+/// Checks that a worker's state allows the operator actions that are recorded on it: a drain, a scheduled state change,
+/// or permission for another agent to take it over.
 fn check_operator_actions(worker: &Worker, kind: StateKind) -> CheckResult {
     let drained =
         worker.drain.is_none() || (kind == StateKind::Busy && (worker.cordon.is_some() || worker.is_making_way()));

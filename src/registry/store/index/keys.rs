@@ -7,7 +7,7 @@ use crate::model::worker::{Cause, MaintenanceReason, Offer, RetiredReason, State
 use crate::needs::OutOfServiceReason;
 use crate::time::LogTime;
 
-/// The fields of a worker that determine its index entries, apart from its agent.
+/// The values under which the in-memory indexes list a worker. The index of workers by agent is maintained separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WorkerIndexKeys {
     pub(super) kind: StateKind,

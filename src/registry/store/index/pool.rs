@@ -22,8 +22,8 @@ pub(crate) struct PoolIndex {
     pub(crate) counts: [u64; 7],
     pub(crate) class_by_labels: BTreeMap<Arc<Labels>, u32>,
     pub(crate) classes: BTreeMap<u32, ClassIndex>,
-    /// The preferred free worker of each class (group of workers with identical labels) that has one, with the number
-    /// of that class, in the order in which workers are chosen.
+    /// The free worker that would be chosen first in each label class (a group of workers with identical labels). The
+    /// map goes from the worker's sort key and name to its class number, so the most preferred worker comes first.
     pub(crate) best_free: BTreeMap<(Offer, Arc<str>), u32>,
     pub(crate) wait_queues: BTreeMap<QueueKey, WaitQueue>,
     pub(crate) waiting: u64,
@@ -35,7 +35,7 @@ pub(crate) struct PoolIndex {
     pub(crate) frozen: BTreeMap<u64, u64>,
     /// The free workers, ordered by the time of their idle check.
     pub(crate) idle: BTreeSet<(LogTime, WorkerId)>,
-    /// The number of workers that are in an idle check.
+    /// The number of workers that are being cleaned and checked again because they were idle for a long time.
     pub(crate) idle_checking: u64,
     /// The number of workers that each probe or step sent to Maintenance, by the time slot of their latest failure.
     pub(crate) strikes: BTreeMap<Culprit, BTreeMap<u64, u64>>,
@@ -77,7 +77,7 @@ pub(crate) struct WaitQueue {
 }
 
 impl PoolIndex {
-    /// Removes a worker with these keys from the pool's indexes.
+    /// Removes a worker from the pool's indexes. `keys` must be the values under which it was added.
     pub(super) fn remove(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
         self.counts[keys.kind as usize] -= 1;
         let class = self.classes.get_mut(&keys.class).expect("every worker belongs to a label class");
@@ -150,7 +150,7 @@ impl PoolIndex {
         }
     }
 
-    /// Adds a worker with these keys to the pool's indexes.
+    /// Adds a worker to the pool's indexes. `keys` holds the values to list it under, such as its state.
     pub(super) fn add(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
         let class = self.classes.get_mut(&keys.class).expect("every worker belongs to a label class");
         class.members += 1;
@@ -201,8 +201,8 @@ impl PoolIndex {
         }
     }
 
-    /// Returns the number of additional idle checks that may start. The total is limited to 5% of the workers that are
-    /// not Retired, but at least one.
+    /// Returns how many more idle workers may start their periodic health check now. At most 5% of the workers that are
+    /// not Retired are checked at once, but one is always allowed.
     pub(crate) fn idle_check_capacity(&self) -> u64 {
         let limit = (self.non_retired_count() * limits::IDLE_CHECK_PERMILLE_MAX as u64 / 1_000).max(1);
         limit.saturating_sub(self.idle_checking)
@@ -263,15 +263,17 @@ impl PoolIndex {
         sums
     }
 
-    /// Returns the first waiter of a queue, for which free workers are reserved. Returns `None` if it wants more
-    /// workers than are free, leased or being cleaned, since reserving them would only block others.
+    /// Returns the position of the request at the front of queue `key`, for which free workers are reserved. Returns
+    /// `None` if it wants several workers and too few are free, leased or being cleaned. Reserving those would only
+    /// block other requests.
     pub(crate) fn first_in_turn(&self, key: &QueueKey) -> Option<Place> {
         let queue = self.wait_queues.get(key)?;
         let count = u64::from(key.1);
         queue.waiters.first().copied().filter(|_| count == 1 || self.has_workers_in_service(queue, count))
     }
 
-    /// Returns `true` if the queue's waiters want exactly one more worker than are free, leased or being cleaned.
+    /// Returns `true` if each request in queue `key` wants several workers, and the pool has exactly one too few.
+    /// Matching workers count if they are free, leased or being cleaned.
     pub(crate) fn is_one_worker_short(&self, key: &QueueKey) -> bool {
         let queue = self.wait_queues.get(key);
         let count = u64::from(key.1);

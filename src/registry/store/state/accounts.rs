@@ -6,8 +6,8 @@ use crate::model::account::Account;
 use crate::time::LogTime;
 
 impl State {
-    /// Sets the expiry time of an agent's account, if it has one. The account must not expire while the agent has a
-    /// row.
+    /// Sets the expiry time of an agent's account, or does nothing if the agent has no account. `expires_at` must be
+    /// `None` while the registry has a record of the agent.
     pub(crate) fn set_agent_account_expiry(&mut self, id: &AgentId, expires_at: Option<LogTime>) {
         // Most clusters have no accounts.
         if self.accounts.len() > 0 {

@@ -73,7 +73,8 @@ impl State {
         }
     }
 
-    /// Deletes the stored responses of a client's requests below `seq`.
+    /// Deletes the responses that were stored to answer a client's retries, for all requests with sequence numbers
+    /// below `seq`.
     pub(crate) fn remove_outcomes_below(&mut self, id: &ClientId, seq: u64) {
         let removed = self.clients.find(id).map_or(0, |client| self.outcomes.remove_below_sequence(client, seq));
         if removed > 0 {
