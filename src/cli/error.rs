@@ -64,8 +64,8 @@ pub(crate) enum Failure {
     Unhealthy(String),
     /// The lease ended while the job was running, or the job disappeared. The message includes the reason.
     JobLost { message: String, reason: String },
-    /// The replica that this process runs must stop, because its data is duplicated or can no longer be used. Holds the
-    /// message and the error code's description.
+    /// The replica that this process runs must stop, because another process runs with a copy of its data or the data
+    /// can no longer be used. Holds the message and the error code's description.
     Replica(String, &'static ReasonInfo),
     /// A signal interrupted the command.
     Interrupted,
@@ -153,8 +153,8 @@ impl Failure {
         }
     }
 
-    /// Returns the first line of the printed failure. It only names invalid fields, because the following lines say
-    /// what is wrong with each.
+    /// Returns the first line to print for this failure. This is the error message or, if a request had invalid fields,
+    /// just their names, because the following lines say what is wrong with each.
     fn headline(&self) -> String {
         match self {
             Self::Call(error) | Self::Return(WorkerReturnError::Refused(error)) if !error.violations().is_empty() => {

@@ -32,10 +32,10 @@ use crate::output::streams::print_note;
 
 const INVITE_PREFIX: &str = "remuda_invite_v";
 const BUNDLE_PREFIX: &str = "remuda_bundle_v";
-/// The format version that follows the prefix.
+/// The version of the text format of invites and bundles: the `1` in `remuda_invite_v1`.
 const VERSION: &str = "1";
-/// The format version of a bundle from which replicas have been dropped. Release 0.2.0 must refuse such a bundle,
-/// because it would create a new cluster at the new addresses.
+/// The format version of a replica's setup bundle if it lists replicas that have been dropped from the cluster. The
+/// separate version makes release 0.2.0 refuse the bundle instead of creating a new cluster at the new addresses.
 const CHANGED_BUNDLE_VERSION: &str = "2";
 /// How long after it was issued a replica's bundle can be used to create a cluster or change its members. After that,
 /// it can only reinstall an existing member.
@@ -44,7 +44,7 @@ pub(crate) const BUNDLE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 const CHECKSUM_DIGITS: usize = 16;
 /// The client port of a replica whose address has no port.
 const DEFAULT_CLIENT_PORT: u16 = 7400;
-/// The highest client port that leaves room for the peer and admin ports after it.
+/// The highest client port that a replica can have, given that it uses the next two ports for peer and admin traffic.
 pub(crate) const MAX_CLIENT_PORT: u16 = u16::MAX - 2;
 
 /// The decoded contents of an invite or a bundle.
@@ -57,7 +57,8 @@ pub(crate) enum Credentials {
 /// `remuda cluster init` creates a bundle for each replica.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Bundle {
-    /// The replica's position in `replicas`, counted from 1. It is also the ID of a founding replica.
+    /// The position in `replicas` of the replica that this bundle sets up, counted from 1. The replicas that first
+    /// create the cluster also use it as their ID.
     pub(crate) replica_id: usize,
     pub(crate) replicas: Vec<ReplicaAddress>,
     /// The CA certificate, as PEM.
@@ -75,8 +76,8 @@ pub(crate) struct Bundle {
     /// The host names that were deliberately dropped from the certificates with `--remove-tls-name`.
     #[serde(default)]
     pub(crate) removed_tls_names: Vec<String>,
-    /// Whether the replica keeps its installed certificate, provided that it is not about to expire and has the same
-    /// host names as the bundle's.
+    /// Whether the replica keeps the certificate that it already has, instead of installing the one in this bundle. The
+    /// old certificate is still replaced if it is about to expire or has different host names.
     #[serde(default)]
     pub(crate) keeps_certificate: bool,
 }

@@ -140,7 +140,8 @@ pub(crate) fn is_interactive(format: Format) -> bool {
     format == Format::Table && crate::output::terminal::stdout_is_terminal()
 }
 
-/// Prints `sentence` on a terminal, and the full response otherwise.
+/// Prints the result of a successful command. A terminal that shows tables gets only the short confirmation `sentence`.
+/// Pipes, files and other formats get the full response `message`.
 pub(crate) fn print_confirmation<M: NamedMessage + Tabular>(
     format: Format,
     message: &M,

@@ -197,7 +197,8 @@ impl SpecParser<'_> {
         }
     }
 
-    /// Sets the field at a dotted path, creating its parent messages as needed.
+    /// Sets the field of `message` at the dotted path `rest`, creating any missing parent messages. `path` is the
+    /// setting's full path, for error messages.
     fn set_path(&mut self, message: &mut DynamicMessage, rest: &str, path: &str, value: &Spanned<DeValue<'_>>) {
         let Some((first, rest)) = rest.split_once('.') else {
             return self.set_field(message, rest, path, 0, value);

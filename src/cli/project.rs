@@ -195,7 +195,8 @@ impl Project {
         Failure::usage(format!("{} has more than {FILES_MAX} files: exclude some with {IGNORE_FILE}", shown(&self.top)))
     }
 
-    /// Reads a directory's `.remudaignore`, unless it was already read. An invalid file is an error, because it may be
+    /// Adds the patterns in a directory's `.remudaignore` to `rules`, and its text to `ignored`, which is sent to the
+    /// worker. Does nothing if the file is absent or was already read. An invalid file is an error, because it may be
     /// meant to exclude secrets.
     fn read_ignore_rules(&self, directory: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
         let name = directory.join(IGNORE_FILE);
@@ -215,8 +216,9 @@ impl Project {
         Ok(())
     }
 
-    /// Walks the directory tree. Without git, returns all files and empty directories that are not ignored. With git,
-    /// returns only those that `.remudaignore` re-includes.
+    /// Searches the project's directory tree for files and empty directories to upload. In a project without git,
+    /// returns all that are not ignored. Otherwise git lists the files, and this returns only those that a `!` pattern
+    /// in `.remudaignore` includes.
     fn walk(&self, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<Vec<Vec<u8>>, Failure> {
         let is_included =
             |rules: &Rules, path: &Path, is_dir| rules.ignore(path, is_dir).map_or(!self.has_git, |ignored| !ignored);

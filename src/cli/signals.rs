@@ -41,8 +41,8 @@ pub(crate) const SIGINT: i32 = SignalKind::interrupt().as_raw_value();
 static INTERRUPT_RECEIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 /// Set once the command has been told about a SIGINT, and so has had the chance to act on it.
 static INTERRUPT_HANDLED: AtomicBool = AtomicBool::new(false);
-/// Whether the process was in the foreground when it started listening for signals. If Ctrl-C kills a wrapper such as
-/// `make` first, the shell takes the terminal back before this process exits.
+/// Whether the process was in the terminal's foreground when it started listening for signals. Checking at exit is not
+/// enough: if Ctrl-C kills a wrapper such as `make` first, the shell takes the terminal back before this process exits.
 static STARTED_IN_FOREGROUND: OnceLock<bool> = OnceLock::new();
 
 /// The cleanup requests, such as worker returns, that an interrupted command is sending in the background before it
@@ -55,8 +55,8 @@ pub(crate) fn spawn_final_request(request: impl Future<Output: Send + 'static> +
     FINAL_REQUESTS.spawn(request);
 }
 
-/// Re-raises SIGINT if Ctrl-C ended the command, and otherwise returns `code`. This only happens in a terminal, because
-/// programs that call us rely on the exit status.
+/// Terminates this process with SIGINT if Ctrl-C ended the command in a terminal. Otherwise returns `code` unchanged,
+/// because programs that run this one rely on its exit status.
 pub(crate) fn reraise_interrupt(code: ExitCode) -> ExitCode {
     let is_interrupted = if INTERRUPT_HANDLED.load(Ordering::Relaxed) {
         // Any other status comes from a job that caught the signal, or from a daemon that shut down gracefully.

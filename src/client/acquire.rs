@@ -358,8 +358,9 @@ impl Client {
         }
     }
 
-    /// Cancels an acquire request so that it can no longer take effect, unless its lease is already held. Returns the
-    /// state that the request was in before the cancellation.
+    /// Cancels an acquire request so that it can no longer take effect. A lease that the request has obtained continues
+    /// only if the client has already renewed it. Returns the request's state before the cancellation, such as
+    /// `WAITER`.
     async fn cancel_acquire(&self, acquire: &RequestTicket) -> Result<String, Error> {
         let request = v1::CancelAcquireRequest {
             acquire_request_id: acquire.request_id(),
@@ -394,9 +395,9 @@ fn check_granted_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
     Err(Error::local("UPGRADE_UNFINISHED", Code::FailedPrecondition, Outcome::Absent, message))
 }
 
-/// Returns `true` if an acquire request waited in the pool's queue until its time ran out. `error` alone may not show
-/// this, because the replica may have died just before the deadline, so this also checks `prior_state`, the state in
-/// which the cancellation found the request.
+/// Returns `true` if an acquire request waited in the pool's queue until its time ran out. `prior_state` is the
+/// request's state when the client cancelled it. It is needed because `error` alone does not show a timeout if the
+/// replica died just before the deadline.
 fn timed_out_in_queue(error: &Error, prior_state: &str) -> bool {
     prior_state == "WAITER" && error.is_transient()
 }

@@ -147,7 +147,8 @@ impl AgentConnector {
     }
 }
 
-/// Adds the agent's address to an error from the network, and explains why no replica relayed the connection.
+/// Rewrites a network error so that it names the agent at `endpoint` that could not be reached. Adds a hint if replicas
+/// cannot relay connections to that agent, because it has a loopback address or does not use TLS.
 pub(crate) fn name_agent(error: Error, key: &LeaseKey, endpoint: &str) -> Error {
     let Some(ExecutionEndpoint { address, certificate }) = ExecutionEndpoint::parse(endpoint) else { return error };
     if error.is_from_cluster() || error.fact(AGENT_ADDRESS).is_some() {

@@ -92,8 +92,9 @@ impl ClientBuilder {
         Self { token: Some(TokenSource::InFile(path.into())), ..self }
     }
 
-    /// Keeps the list of the cluster's replicas in the file at `path`, so that a later client with the same endpoints
-    /// can start while those are down. Its directory must exist. With this option, a sticky client learns replicas too.
+    /// Saves the list of the cluster's replicas in the file at `path`, whose directory must exist. A later client with
+    /// the same configured endpoints can then connect even while those endpoints are down. This also enables the
+    /// discovery of replicas for a sticky client (one that keeps using a single replica).
     #[must_use]
     pub fn replicas_file(self, path: impl Into<PathBuf>) -> Self {
         Self { replicas_file: Some(path.into()), ..self }

@@ -349,9 +349,9 @@ impl Client {
         Ok(self.inner.requests.allocate_request_ticket(now, lifetime).await)
     }
 
-    /// Allocates a request id for a call that may wait for a long time. Ordinary ids are numbered and acknowledged in
-    /// order. This one is not, so it does not keep the cluster from discarding the responses that it stores for retries
-    /// of later requests.
+    /// Allocates a request id without a sequence number, for a call that may wait for a long time. The cluster stores
+    /// responses for retries until the client acknowledges them in sequence, so a slow numbered request would keep it
+    /// from discarding all later responses.
     pub(crate) async fn allocate_unsequenced_ticket(&self, lifetime: Duration) -> Result<RequestTicket, Error> {
         let now = self.log_time().await?;
         Ok(self.inner.requests.allocate_unsequenced_ticket(now, lifetime))

@@ -110,8 +110,8 @@ impl ReplicaConnections {
         }
     }
 
-    /// Lengthens the interval between pings on future connections for [`Purpose::Other`], on which an agent keeps a
-    /// stream open.
+    /// Makes future connections for [`Purpose::Other`] send keep-alive pings less often. This suits agents, which keep
+    /// a stream open on such a connection.
     pub(crate) fn ping_rarely(&mut self) {
         self.pings_rarely = true;
     }

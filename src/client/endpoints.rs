@@ -93,7 +93,8 @@ struct EndpointSet {
     /// The URL of the endpoint that was chosen at random to be tried first. A sticky client, which keeps using one
     /// endpoint, can move back to this one after a failover.
     home: String,
-    /// A guard that keeps the connection of the latest lease call open, because the next renewal will use it.
+    /// A guard that keeps open the connection that carried the latest lease operation, such as a renewal, because the
+    /// next renewal will use it.
     last_lease_call: Option<InFlightGuard>,
     /// A guard that keeps the connection for other calls, such as an agent's heartbeats, open between calls. It is set
     /// only if the client sticks to one endpoint.
@@ -121,7 +122,9 @@ impl EndpointSet {
         self.members.iter().position(|member| member.url == url)
     }
 
-    /// Returns the index of the endpoint at `url`, which is added if it is new. Returns `None` if it may not be added.
+    /// Returns the index of the endpoint at `url`, which is added if it is new. Returns `None` for a new URL if it is
+    /// invalid, or if the set is full or restricted to its configured endpoints. A client with an access token
+    /// (`has_token`) also refuses URLs that are open to eavesdropping.
     fn find_or_add(&mut self, url: &str, has_token: bool) -> Option<usize> {
         if let Some(index) = self.position(url) {
             return Some(index);
@@ -160,7 +163,7 @@ impl EndpointSet {
     }
 
     /// Forgets the leader and the endpoints that were discovered from responses, after the client has switched to
-    /// another cluster.
+    /// another cluster. The endpoint with the URL `except` is kept, and is tried next.
     fn forget_discovered_endpoints(&mut self, except: &str) {
         self.members.retain(|member| member.url == except || self.identity.is_configured(&member.url));
         self.next = self.members.iter().position(|member| member.url == except).unwrap_or(0);

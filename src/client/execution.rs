@@ -177,8 +177,8 @@ impl Execution {
         Self { directory: directory.into(), ..self }
     }
 
-    /// If `no_cache` is `true`, starts the job without the caches of earlier jobs, and replaces those caches with its
-    /// own. This only applies to the first command of a lease.
+    /// If `no_cache` is `true`, starts the job without the caches that earlier jobs left on the worker. The caches that
+    /// this job builds then replace them. This only applies to the first command of a lease.
     #[must_use]
     pub fn without_cache(self, no_cache: bool) -> Self {
         Self { no_cache, ..self }
@@ -567,7 +567,8 @@ pub(crate) fn lease_proof(key: &LeaseKey) -> LeaseProof {
     LeaseProof { worker, epoch: key.epoch, secret, granted_revision: key.granted_revision }
 }
 
-/// Returns a command that exists on no machine. An older agent that ignores the newer request fields then runs nothing.
+/// Returns a command line that exists on no machine, as a placeholder in requests that describe their work in newer
+/// fields. An older agent that ignores those fields then runs nothing.
 fn nonexistent_command() -> Vec<String> {
     vec!["/proc/remuda/none".to_owned()]
 }

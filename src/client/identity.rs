@@ -125,8 +125,9 @@ impl ClusterIdentity {
             || self.reported.get(url).is_some_and(|reported| reported.cluster == self.cluster)
     }
 
-    /// Returns `true` if a call may go to `url` without checking its cluster id. `closed_connections` is the endpoint's
-    /// current count of closed connections.
+    /// Returns `true` if a call may go to `url` without first asking for its cluster id. `closed_connections` counts
+    /// the connections to `url` that have closed so far. When it changes, an earlier check no longer counts, because
+    /// another process may be listening there.
     pub(crate) fn is_verified(&self, url: &str, closed_connections: u64) -> bool {
         let is_configured = self.is_configured(url);
         // In these cases the client adopts whichever id the endpoint reports, so there is nothing to check.
@@ -139,8 +140,8 @@ impl ClusterIdentity {
     }
 
     /// Returns `true` if `url` is known to lead to an unrelated cluster, as opposed to one that may have been restored
-    /// from a backup of the client's cluster. `closed_connections` is the endpoint's current count of closed
-    /// connections.
+    /// from a backup of the client's cluster. An earlier report from `url` counts only while `closed_connections`, the
+    /// number of connections to it that have closed, is unchanged.
     pub(crate) fn is_other_cluster(&self, url: &str, closed_connections: u64) -> bool {
         self.other_cluster_at(url).is_some_and(|reported| {
             reported.closed == closed_connections && (!self.is_configured(url) || self.served_at > Some(reported.since))

@@ -298,7 +298,8 @@ struct RenewalSchedule {
     due: BootInstant,
     /// The time of the next attempt, which is later than `due` after a failure.
     next_attempt: BootInstant,
-    /// The time from which another denial of access ends the lease. `None` if no attempt has been denied.
+    /// The time after which the client gives the lease up if the cluster still denies it access. `None` if no renewal
+    /// has been denied.
     give_up_at: Option<BootInstant>,
 }
 

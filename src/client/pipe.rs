@@ -88,8 +88,8 @@ impl<C: Calls> Default for Pipes<C> {
 }
 
 impl<C: Calls> Pipes<C> {
-    /// Returns the stream to `url`, opening one on `channel` if necessary. Returns `None` if the replica does not
-    /// support streams.
+    /// Returns the stream to the replica at `url`. Opens a new one on `channel` unless one is already open with the
+    /// current access token. Returns `None` if the replica does not support streams.
     ///
     /// `hear` creates the callback for a new stream's response headers. See [`Pipe::open`] for that callback and for
     /// the runtime requirement.
@@ -102,8 +102,8 @@ impl<C: Calls> Pipes<C> {
         self.get_or_open(url, || Some(Pipe::open(channel.clone(), hear())))
     }
 
-    /// Returns the stream to `url`, calling `open` to create one if necessary. Returns `None` if the replica does not
-    /// support streams or `open` returns `None`.
+    /// Returns the stream to the replica at `url`. Calls `open` to create one unless one is already open with the
+    /// current access token. Returns `None` if the replica does not support streams or `open` returns `None`.
     pub(crate) fn get_or_open(&self, url: &str, open: impl FnOnce() -> Option<Pipe<C>>) -> Option<Arc<Pipe<C>>> {
         let mut pipes = self.0.lock();
         let token = task_token();

@@ -28,8 +28,8 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// The extra time that a replica gets after another has responded, as a multiple of that response's latency. A slow
-/// network or a busy client delays both alike.
+/// How much longer a slow replica may take to respond to a health probe once another replica has responded, as a
+/// multiple of that response's latency. This allows for a slow network or a busy client, which delays both alike.
 const LATENCY_FACTOR: u32 = 3;
 
 /// How soon a replica is probed, and how quickly it must respond.
@@ -45,9 +45,9 @@ pub(crate) struct ProbeTiming {
 impl ProbeTiming {
     /// The timing of health probes while an ordinary call is pending.
     pub(crate) const CALL: Self = Self { delay: Duration::from_millis(150), grace: Duration::from_millis(200) };
-    /// The timing for the first contact with a replica, before anything has been sent that could have an effect. It is
-    /// short, because leaving a healthy replica by mistake costs only a network hop, whereas a short-lived process
-    /// would wait for a faulty replica every time it runs.
+    /// The timing of health probes when the client first contacts a replica, before it has sent anything that could
+    /// have an effect. The delays are short, so that a short-lived process does not wait for a faulty replica every
+    /// time it runs. Leaving a healthy replica by mistake costs only a network hop.
     pub(crate) const FIRST_CONTACT: Self = Self { delay: Duration::from_millis(10), grace: Duration::from_millis(5) };
     /// The timing of health probes while a stream is open. Probes are less frequent, because a healthy stream is often
     /// idle.
@@ -87,7 +87,8 @@ pub(crate) fn faulty_replica_error(url: &str, outcome: Outcome) -> Error {
     Error::local(reason::UNREACHABLE, Code::Unavailable, outcome, message)
 }
 
-/// Checks the replica at `url`, or waits for a check that another call has started.
+/// Returns `true` if the replica at `url` does not pass a health probe in time while another replica does. Later calls
+/// then avoid it. Concurrent callers share one check.
 async fn is_faulty(endpoints: &Endpoints, url: &str, purpose: Purpose, timing: ProbeTiming) -> bool {
     let others = endpoints.alternatives_to(url);
     let Some(lock) = endpoints.probe_lock(url).filter(|_| !others.is_empty()) else { return false };

@@ -129,7 +129,8 @@ impl Client {
         self.acquire_for_commands(&acquire.clone().wait(wait)).await
     }
 
-    /// Leases a worker. If its agent runs no commands, returns the worker and fails with `COMMANDS_DISABLED`.
+    /// Leases a worker on which to run commands. If the worker's agent runs no commands, gives the worker back and
+    /// fails with `COMMANDS_DISABLED`.
     async fn acquire_for_commands(&self, acquire: &Acquire) -> Result<Lease, Error> {
         let (lease, granted) = self.acquire_one(acquire).await?;
         if granted.commands_disabled {
@@ -209,8 +210,9 @@ impl Client {
         Ok(held.into_iter().map(|(unused, granted)| (unused.keep().key().clone(), granted)).collect())
     }
 
-    /// Returns `true` if the worker's agent should be reachable from this machine and the request allows a different
-    /// worker. By default agents listen on loopback, where only clients on the same machine can reach them.
+    /// Returns `true` if the client should check that the agent of a newly leased worker responds. The check is
+    /// pointless if the request named a specific worker, which cannot be replaced. It is also pointless if the agent
+    /// listens on loopback (the default) and the cluster runs on other machines.
     fn should_check_agent(&self, acquire: &Acquire, key: &LeaseKey) -> bool {
         let is_local = |url: &String| {
             url.starts_with(UNIX_SOCKET_PREFIX)
@@ -278,7 +280,7 @@ fn is_unreachable(error: &Error) -> bool {
     error.is_transient() || !error.is_from_cluster()
 }
 
-/// A guard for a lease under which nothing has been started. Dropping it returns the worker, unless
+/// A guard for a lease under which nothing has been started. Dropping it gives the worker back to its pool, unless
 /// [`UnusedLease::keep`] was called.
 struct UnusedLease {
     client: Client,
@@ -299,7 +301,7 @@ impl UnusedLease {
         self.lease.clone()
     }
 
-    /// Returns `true` if the worker still has to be returned.
+    /// Returns `true` if the lease is still active and this guard is still responsible for giving the worker back.
     fn is_held(&self) -> bool {
         !self.settled && self.lease.status().ended.is_none()
     }

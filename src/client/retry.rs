@@ -411,9 +411,9 @@ impl<'a> RetryState<'a> {
         Ok(())
     }
 
-    /// Marks a call's final error as "may have taken effect" where it does not rule that out. Some refusals say nothing
-    /// about earlier attempts that got no response, and an error from a proxy says nothing about the last attempt
-    /// either.
+    /// Sets the outcome of a call's final error to `Unknown` if any attempt may have taken effect. Some refusals by the
+    /// cluster do not rule that out for earlier attempts that got no response. An error from a proxy or the network may
+    /// not rule it out for the last attempt either.
     fn with_final_outcome(&mut self, error: Error) -> Error {
         if !error.is_from_cluster() {
             self.outcome_unknown |= error.outcome() == Outcome::Unknown;

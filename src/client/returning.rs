@@ -68,10 +68,10 @@ pub enum WorkerReturnError {
     /// finishes the return without this client.
     #[error("{return_name} did not end in time: {last}")]
     Unfinished {
-        /// The resource name of the return. If `committed` is `false`, this is the worker's name instead; check that
-        /// worker's latest return.
+        /// The resource name of the operation that takes the worker back and cleans it. If `committed` is `false`, this
+        /// is the worker's name instead; look up the latest such operation of that worker.
         return_name: String,
-        /// Whether the return is known to be committed, which means that the lease has ended.
+        /// Whether the cluster is known to have committed the request to give the worker back, which ends the lease.
         committed: bool,
         /// The last error that occurred before the client gave up.
         last: Error,
@@ -117,8 +117,8 @@ impl Client {
         self.begin_return_with_exit_code(key, outcome, None).await
     }
 
-    /// Starts a return like [`Client::begin_return`], and also reports the job's exit code. Use 128 + n for a job that
-    /// was killed by signal n. The pool's `faults.exit_codes` setting can map the code to an outcome.
+    /// Gives a worker back like [`Client::begin_return`], and also reports the job's exit code. Use 128 + n for a job
+    /// that was killed by signal n. The pool's `faults.exit_codes` setting can map the code to an outcome.
     ///
     /// # Errors
     /// See [`WorkerReturnError`]. This method does not report cleaning failures.
@@ -132,7 +132,8 @@ impl Client {
         self.send_return(key, v1::ReturnWorkerRequest { exit_code, ..return_request(key, outcome) }).await
     }
 
-    /// Starts a return like [`Client::begin_return`], for a worker on which nothing was started.
+    /// Gives back a worker on which nothing was started. Like [`Client::begin_return`], this ends the lease without
+    /// waiting for the cleaning.
     ///
     /// The lease counts as neither a success nor a failure of the worker, and the job is listed as stopped. A cluster
     /// below feature level 4 records a success instead.
@@ -177,7 +178,8 @@ impl Client {
         }
     }
 
-    /// Sends a return. If the cluster rejects the access token, sends it again with only the lease's secret.
+    /// Sends the request that gives a worker back. If the cluster rejects the access token, sends the request again
+    /// with only the lease's secret.
     async fn write_return(
         &self,
         request: v1::ReturnWorkerRequest,
@@ -267,7 +269,8 @@ fn ended_by_return(error: &Error, job: &JobId) -> bool {
         && error.fact("job_id") == Some(job.as_str())
 }
 
-/// Returns the error for a return that may or may not have been committed.
+/// Builds the error for a request to give `worker` back that the cluster may or may not have committed. `last` is the
+/// error of the final attempt.
 fn commit_unknown_error(worker: &WorkerId, last: Error) -> WorkerReturnError {
     WorkerReturnError::Unfinished { return_name: worker.to_string(), committed: false, last }
 }

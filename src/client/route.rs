@@ -35,7 +35,7 @@ pub(crate) struct EndpointConnector {
     pub(crate) endpoint: Endpoint,
     dialer: Option<Dialer>,
     is_socket: bool,
-    /// The number of connections on this route, or on a clone of it, that have closed.
+    /// The number of connections to the endpoint that have closed. All clones of this connector share the count.
     closed: Arc<AtomicU64>,
 }
 
@@ -49,7 +49,8 @@ impl Drop for ConnectionCloseGuard {
 }
 
 impl EndpointConnector {
-    /// Creates the route to `url`, which must have been normalized with [`normalize_url`].
+    /// Creates a connector for `url`, which must have been normalized with [`normalize_url`]. If `dialer` is given, TCP
+    /// connections use it for TLS.
     pub(crate) fn new(url: &str, dialer: Option<&Dialer>) -> Result<Self, Error> {
         let bad = |why: &dyn Display| Error::invalid(format!("{url:?} is not an endpoint: {why}"));
         // A Unix socket cannot be eavesdropped on, so it needs no TLS. tonic gives it a placeholder address.

@@ -18,7 +18,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The socket from which messages are sent, and the manager's address. The manager may recreate its own socket.
 static MANAGER: OnceLock<(UnixDatagram, SocketAddr)> = OnceLock::new();
 
-/// Sends all later messages to `address`, which is a path, or an abstract name after `@`.
+/// Sets the service manager's socket, to which all later status notifications are sent. `address` is a path, or `@`
+/// followed by the name of an abstract Unix socket.
 ///
 /// # Errors
 /// Fails if the address is too long or no socket can be created.
@@ -45,7 +46,8 @@ pub fn status(text: &str) {
     send(&format!("STATUS={}", escape::line(text)));
 }
 
-/// Asks the manager not to kill a stopping daemon within `time` from now. This never shortens its timeout.
+/// Asks the service manager to give this daemon at least `time` from now to stop before killing it. This never shortens
+/// the manager's timeout.
 pub fn extend_timeout(time: Duration) {
     send(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()));
 }

@@ -55,7 +55,7 @@ impl MachineTemplate {
         })
     }
 
-    /// Returns GitHub's name for the architecture.
+    /// Returns the machine's CPU architecture as GitHub Actions runners name it: `x64` or `arm64`.
     fn arch_of_runner(&self) -> &'static str {
         if self.arch == "amd64" { "x64" } else { self.arch }
     }

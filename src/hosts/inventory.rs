@@ -20,7 +20,7 @@ const LISTINGS_TO_CONFIRM: u32 = 2;
 /// absent.
 type Streaks = BTreeMap<String, u32>;
 
-/// The state of the hosts according to the provider's recent listings.
+/// The discrepancies between a pool's hosts and the cloud provider's recent lists of machines.
 #[derive(Debug, Default)]
 pub(crate) struct Inventory {
     /// The hosts whose agents are unresponsive, and whose machines the provider does not list as running.
@@ -54,7 +54,7 @@ impl Inventory {
         confirmed(&self.down).collect()
     }
 
-    /// Returns `true` if the latest listing left out a connected host.
+    /// Returns `true` if the cloud provider's latest list of machines left out a host whose agent is connected.
     pub(crate) fn has_omissions(&self) -> bool {
         !self.omitted.is_empty()
     }

@@ -41,8 +41,8 @@ pub(crate) struct Plan {
     pub(crate) drain: Vec<Drain>,
 }
 
-/// Plans the size of a pool whose new hosts have `workers_per_host` workers with these labels. `lost` names the hosts
-/// whose machines the provider reports as gone.
+/// Decides how many hosts to add to a pool and which to drain. Each new host has `workers_per_host` workers with
+/// `labels`. `lost` names the hosts whose machines the cloud provider reports as gone.
 pub(crate) fn plan(
     pool: &ListHostsResponse,
     workers_per_host: u32,
@@ -124,8 +124,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Makes room under `hosts.max` for `wanted` new hosts that waiting jobs need, by draining hosts that are of less
-    /// use to those jobs.
+    /// Drains hosts so that `wanted` new ones, which waiting jobs need, fit within the pool's `hosts.max`. A host may
+    /// be drained if it is unused, has fewer than `workers_per_host` usable workers, or is only kept for its job
+    /// results.
     fn make_room(&mut self, wanted: usize, workers_per_host: u32) {
         let occupants = self.pool.hosts.iter().filter(|host| !self.is_about_to_go(host));
         let (mut replaceable, fixed): (Vec<&Host>, Vec<&Host>) =
@@ -176,7 +177,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the number of hosts that may be started now. After a failure, they start one at a time.
+    /// Returns how many new hosts may be started now. Normally there is no limit. After a host has failed to start, new
+    /// ones start one at a time, with backoff.
     fn allowed_starts(&self, fleet: &Fleet) -> u32 {
         let hosts = &self.pool.hosts;
         // The cluster counts the first kind of failure only at the drain, and below feature level 6 it counts neither.

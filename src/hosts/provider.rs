@@ -107,7 +107,8 @@ impl Provider {
 }
 
 impl Output {
-    /// Returns the output of a successful call, or the standard error and the fault that a failed one reported.
+    /// Returns the provider program's standard output if it succeeded. Otherwise returns an error message that consists
+    /// of its standard error and any machine fault that it reported.
     fn into_stdout(self) -> Result<Vec<u8>, String> {
         if self.status.success() {
             return Ok(self.stdout);

@@ -31,7 +31,8 @@ pub type Listing = Result<Vec<Machine>, String>;
 /// A step that the controller has to take.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Deletes a machine, and passes the result to [`Reconciler::record_deletion`]. These come first in a round.
+    /// Deletes a machine, and passes the result to [`Reconciler::record_deletion`]. Deletions precede all other actions
+    /// in a round of the control loop.
     Delete(Machine),
     /// Removes the records of the named host.
     Remove(String),
@@ -54,8 +55,9 @@ pub enum Action {
 pub struct Reconciler {
     workers_per_host: u32,
     labels: BTreeMap<String, String>,
-    /// The ID of the pool's fleet (its set of managed machines) in the previous round. `None` if there was no fleet, or
-    /// if the cluster had yet to adopt it.
+    /// The ID of the pool's fleet (its set of managed machines) in the previous round of the control loop. `None` if
+    /// there was no fleet, or if the cluster was restored from a backup and had not yet been confirmed as the fleet's
+    /// owner.
     fleet_id: Option<String>,
     /// The names of the hosts that were in the `Deleting` state in the previous round.
     deleting: BTreeSet<String>,

@@ -58,8 +58,9 @@ pub(crate) struct Sweeper {
 }
 
 impl Sweeper {
-    /// Compares the machines with the hosts. `pool` must have been read after `machines` was listed, because a machine
-    /// that was created in between would otherwise seem to have no host.
+    /// Compares the cloud provider's machines with the pool's hosts, and returns the machines to delete and the host
+    /// records to remove. `pool` must have been read after `machines` was listed, because a machine that was created in
+    /// between would otherwise seem to have no host.
     pub(crate) fn sweep(&mut self, now: Duration, machines: &[Machine], pool: &ListHostsResponse) -> Sweep {
         let prefix = pool.fleet.as_ref().map_or("", |fleet| &fleet.name_prefix);
         let kept = pool.hosts.iter().filter(|host| host.state() != State::Deleting);
@@ -109,8 +110,8 @@ impl Sweeper {
     }
 
     /// Schedules deletions by name for machines that the provider does not list, to clean up leftovers such as disks.
-    /// This covers each host in `deleting` that has no deletion yet, and each failed creation whose host is not in
-    /// `kept`.
+    /// `deleting` names the hosts that are being deleted, and each gets a deletion if it has none yet. So does each
+    /// machine whose creation failed, unless its host is in `kept`, the pool's other hosts.
     fn track_unlisted(&mut self, deleting: &BTreeSet<&str>, kept: &BTreeSet<&str>) {
         let tracked: BTreeSet<&str> = self.deletions.values().map(|it| it.machine.name.as_str()).collect();
         let mut names: Vec<String> = deleting.difference(&tracked).map(|&name| name.to_owned()).collect();

@@ -81,8 +81,8 @@ pub struct Applied {
     pub mark: bool,
 }
 
-/// Applies one log entry to `state`. `term` is the entry's Raft term; the frame's timestamp is ignored if it was made
-/// in another term.
+/// Applies one Raft log entry to `state`. `revision` and `term` are the entry's position and term, and `frame` holds
+/// its requests and timestamp. The timestamp is ignored if it was taken in another term.
 ///
 /// # Panics
 /// Panics if an invariant of the state is broken, because the replica must stop rather than diverge.
@@ -109,9 +109,9 @@ pub fn apply(state: &mut State, revision: Revision, term: u64, frame: &Frame) ->
     Applied { results, repeated, events, ends, mark }
 }
 
-/// Advances log time (the replicated clock), and starts a grace period for deadlines after an election or a loss of
-/// quorum. While the replicas' states disagree, no lease can be renewed and no cleaning run reported, so log time is
-/// frozen, as it is without a quorum.
+/// Advances log time (the replicated clock) to the timestamp in `frame`. After an election or a loss of quorum, also
+/// starts a grace period in which deadlines are not enforced. The clock is frozen while the replicas' states disagree,
+/// as it is without a quorum, because no lease can be renewed and no cleaning reported then.
 fn advance_log_time(state: &mut State, term: u64, frame: &Frame) {
     let group = state.edit_cluster_state();
     if frame.term == term {
@@ -128,7 +128,8 @@ fn advance_log_time(state: &mut State, term: u64, frame: &Frame) {
 }
 
 impl Entry<'_> {
-    /// Dispatches one command to its handler.
+    /// Dispatches one command to its handler. `mark` holds the request ID by which retries are recognized, if there is
+    /// one.
     fn execute(&mut self, command: &Command, mark: Option<&RequestMark>) -> Result<Outcome, Refusal> {
         match command {
             Command::Bootstrap(bootstrap) => self.bootstrap(bootstrap),

@@ -548,7 +548,7 @@ pub enum Operation {
     Uncordon,
     /// Cordons the worker and ends its lease at a deadline.
     Drain {
-        /// The time until the lease is ended. Zero corresponds to `--now`.
+        /// The time until the lease is ended. Zero ends it immediately, as the `--now` flag requests.
         within: Millis,
         /// The state that the worker moves to afterward.
         then: TargetState,

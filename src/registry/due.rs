@@ -102,8 +102,8 @@ fn deadline_command(state: &State, id: &WorkerId) -> Command {
     }
 }
 
-/// Adds the commands that recheck a pool's long-idle workers, up to the number of idle checks that the pool may run
-/// concurrently.
+/// Appends to `commands` a command to clean and check each of a pool's idle workers whose periodic check is due by
+/// `until`. Stops at the number of such checks that the pool may run concurrently.
 fn push_idle_checks(state: &State, pool: &PoolId, until: LogTime, commands: &mut Vec<Command>) {
     let index = state.index.pools.get(pool).expect("the index lists only pools that exist");
     let due_checks = index.idle.iter().take_while(|(at, _)| *at <= until);

@@ -8,7 +8,8 @@ use crate::output::formatting::{format_time, short_name};
 /// The kind of problem that `remuda needs` reports for workers whose cleaning waits for their former holders to stop.
 pub(crate) const NEED_KIND: &str = "HANDOVER_WAITING";
 
-/// Describes a wait as a phrase without a subject, such as `waits until TIME for job build-7 to stop`.
+/// Says how long a worker's cleaning waits for its former lease holder, as a phrase without a subject, such as
+/// `waits until TIME for job build-7 to stop`.
 pub(crate) fn describe_wait(handover: &v1::Handover) -> String {
     let holder = match handover.job_id.as_str() {
         "" => "a former holder".to_owned(),

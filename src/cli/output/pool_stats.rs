@@ -83,7 +83,8 @@ fn describe_shortage(shortages: &[v1::Shortage]) -> String {
     format!("{all}{kinds}, for all jobs to begin within 5 min")
 }
 
-/// Formats a rate as a percentage of `total`, or as `none yet` if `total` is zero.
+/// Formats a rate, given in thousandths, as a phrase such as `12.5 % of 80 jobs`, where 80 is `total` and `jobs` is
+/// `what`. Returns `none yet` if `total` is zero.
 fn format_rate(permille: u32, total: u64, what: &str) -> String {
     if total == 0 { "none yet".to_owned() } else { format!("{}.{} % of {total} {what}", permille / 10, permille % 10) }
 }

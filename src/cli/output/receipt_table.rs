@@ -39,7 +39,8 @@ fn first_line(text: &str) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// Formats a line that names the skipped steps or probes. Returns `None` if there are none.
+/// Formats a line such as `Skipped steps: a, b` for a cleaning report. `kind` says whether `names` are cleaning steps
+/// or health probes. Returns `None` if there are no names.
 fn format_skipped<'a>(kind: &str, names: impl Iterator<Item = &'a str>) -> Option<String> {
     let names = names.collect::<Vec<_>>().join(", ");
     (!names.is_empty()).then(|| format!("\nSkipped {kind}: {}", escape::line(&names)))

@@ -57,8 +57,8 @@ pub(crate) fn summarize_worker_state(worker: &v1::Worker) -> String {
     worker.cordon.as_ref().map(|c| format!("cordoned by {}{}", c.actor, reason_suffix(&c.reason))).unwrap_or_default()
 }
 
-/// Returns the details of a worker's wait for its former holder to stop, but only in the Cleaning state. In other
-/// states, ending the wait would not free the worker.
+/// Returns the details of the delay if a worker is in the Cleaning state and waits for its former lease holder to stop
+/// using it. Returns `None` in all other states, where ending that wait would not free the worker.
 pub(crate) fn delaying_handover(worker: &v1::Worker) -> Option<&v1::Handover> {
     worker.handover.as_ref().filter(|_| worker.state() == v1::worker::State::Cleaning)
 }
@@ -111,8 +111,8 @@ impl Tabular for v1::ListWorkersResponse {
     }
 }
 
-/// Describes how many more leases must succeed before a worker's probation ends. Returns an empty string if the worker
-/// is not on probation.
+/// Describes how many more leases must succeed to end a worker's probation, the trial period after it has recovered
+/// from a failure. Returns an empty string if `leases` is zero.
 fn describe_probation(leases: u32) -> String {
     if leases == 0 { String::new() } else { format!("{leases} more successful leases needed") }
 }

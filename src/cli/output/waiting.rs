@@ -161,8 +161,8 @@ pub(crate) async fn explain_wait_with_labels(client: &Client, waiter: &Waiter) -
     }
 }
 
-/// Fetches one field of the first page of workers that match a selector. Also returns whether that page is the whole
-/// list.
+/// Fetches the first page of a pool's workers that match `selector`, with only `field` filled in. Also returns whether
+/// that page is the whole list. Returns `None` if the request fails.
 async fn first_page_of_workers(
     client: &Client,
     pool: &str,

@@ -106,8 +106,9 @@ fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
     message
 }
 
-/// Removes each setting that a replica would fill in with the same value. Each removal is tested, because some defaults
-/// depend on other settings. For example, the cleaning steps and timeouts follow from the hooks.
+/// Removes the pool settings from `message` that a replica would fill in with the same value, as far as `may_remove`
+/// allows. Some defaults depend on other settings: for example, the cleaning steps and timeouts follow from the hooks.
+/// A removal is therefore kept only if filling in the defaults still gives `full_spec`.
 fn drop_defaults(message: &mut DynamicMessage, full_spec: &PoolSpec, may_remove: impl Fn(&FieldPath) -> bool) {
     let yields_same_spec = |message: &DynamicMessage| {
         let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(to_spec(message)), ..Default::default() };

@@ -126,7 +126,8 @@ pub(super) fn find_work_tree(directory: &Path) -> Result<Option<PathBuf>, Failur
 #[derive(Debug, Default)]
 pub(super) struct WorkTreeFiles {
     pub(super) paths: Vec<Vec<u8>>,
-    /// The repositories that the files belong to, each as the prefix of their paths: empty, or ending in `/`.
+    /// The paths of the git repositories that contain the files. The top-level repository has an empty path, and the
+    /// path of each nested one ends in `/`.
     pub(super) repositories: Vec<Vec<u8>>,
 }
 
@@ -163,7 +164,8 @@ pub(super) fn list_files(top: &Path) -> Result<WorkTreeFiles, Failure> {
     Ok(WorkTreeFiles { paths: found, repositories })
 }
 
-/// A file's two status letters, for the index and the work tree, and its path.
+/// One entry of `git status`: the two letters that give a file's status in the index and in the work tree, and its
+/// path.
 pub(super) type Change = ([u8; 2], Vec<u8>);
 
 /// Lists the tracked files that differ from `HEAD`.

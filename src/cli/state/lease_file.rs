@@ -37,8 +37,9 @@ use crate::state::atomic_file;
 const USER_HELD_FILE_MODE: u32 = 0o600;
 /// The permissions of a lease file whose worker a running command, such as `remuda run`, will return itself.
 const COMMAND_HELD_FILE_MODE: u32 = 0o400;
-/// The permissions of a lease file that `remuda acquire -- CMD` holds for a lease-only worker. CMD uses such a worker
-/// directly, so only that `remuda acquire` can stop the work on it.
+/// The file permissions that mark a lease file as held by `remuda acquire -- CMD` for a lease-only worker (one that
+/// runs no commands, such as a database). CMD uses such a worker directly, so only that `remuda acquire` can stop the
+/// work on it.
 const LOCAL_COMMAND_FILE_MODE: u32 = 0o500;
 /// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
 /// keeps the output.
@@ -192,8 +193,8 @@ impl Drop for LeaseFileGuard {
     }
 }
 
-/// Returns `true` if `remuda acquire -- CMD` has stored this file for a lease-only worker, which CMD may still be
-/// using.
+/// Returns `true` if `remuda acquire -- CMD` wrote the lease file at `path` for a lease-only worker (one that runs no
+/// commands, such as a database). CMD may still be using that worker.
 pub(crate) fn is_used_by_local_command(path: &Path) -> bool {
     file_mode(path).is_some_and(|mode| mode & 0o700 == LOCAL_COMMAND_FILE_MODE)
 }
@@ -306,7 +307,8 @@ fn parse_secret(hex: &str) -> Option<Secret> {
     if digits.len() != 64 { None } else { Some(Secret::from_bytes(bytes.try_into().ok()?)) }
 }
 
-/// Removes or archives the file of an ended lease, even if it has been moved aside since it was written.
+/// Moves the file of an ended lease to the archive that `remuda logs` reads, or deletes it if it cannot be archived.
+/// Also finds the file if it has been renamed to make room for another cluster's lease.
 pub(crate) fn remove_or_archive(path: &Path, key: &LeaseKey) {
     if files::is_stream(path) {
         return;

@@ -34,7 +34,8 @@ const RENEW_OR_RETURN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) enum LeaseLookupPurpose {
     /// Running a command or copying files alongside the job, without ending the lease.
     Work,
-    /// Renewing or returning the lease. A lease owned by a running command is skipped, because that command returns it.
+    /// The lease is needed to renew it or to give its worker back. Leases of running commands such as `remuda run` are
+    /// skipped, because those commands give their workers back themselves.
     Holder,
 }
 

@@ -25,7 +25,8 @@ pub(crate) struct AgentOutage {
     began: Instant,
     timeout: Duration,
     has_warned: bool,
-    /// Whether the cluster has reported no problem with the agent, after it had time to notice one.
+    /// Whether the cluster still reports no problem with the agent, although this client has failed to reach it for so
+    /// long that the cluster would have noticed a crash.
     is_agent_fine: bool,
 }
 
@@ -47,7 +48,8 @@ impl AgentOutage {
         self.is_agent_fine = !is_silent && self.began.elapsed() >= FAILURE_DETECTION_DELAY;
     }
 
-    /// Records a transient failure. Returns the final error if the caller should stop retrying.
+    /// Records a failed attempt to reach the agent, and returns the final error if the caller should stop retrying. If
+    /// the agent has responded to the caller before (`has_responded`), retries always continue until the timeout.
     pub(crate) fn record_failure(&mut self, client: &Client, error: &Error, has_responded: bool) -> Result<(), Error> {
         if self.began.elapsed() >= self.timeout {
             return Err(error.clone());

@@ -74,8 +74,8 @@ impl Endpoints {
         self.connection_to(Purpose::Other, url).filter(|_| is_accepted).map(|(chosen, _)| chosen)
     }
 
-    /// Returns the endpoint with this URL and a connection suited to `purpose`. See [`Endpoints::choose_for_purpose`]
-    /// for the guard.
+    /// Returns the endpoint with this URL and a connection suited to `purpose`, or `None` if the URL is not in the set.
+    /// The connection counts the call as in flight until the returned guard is dropped.
     pub(crate) fn connection_to(&self, purpose: Purpose, url: &str) -> Option<(Chosen, InFlightGuard)> {
         self.set.lock().members.iter_mut().find(|m| m.url == url).map(|member| member.start_call(purpose))
     }

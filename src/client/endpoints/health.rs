@@ -19,7 +19,8 @@ impl Endpoints {
         self.set.lock().extra_probe_grace = extra;
     }
 
-    /// Returns the time that was set with [`Self::extend_probe_grace`].
+    /// Returns the extra time that a slow replica gets to respond before the client probes the other replicas, as set
+    /// with [`Self::extend_probe_grace`].
     pub(crate) fn extra_probe_grace(&self) -> Duration {
         self.set.lock().extra_probe_grace
     }
@@ -37,7 +38,8 @@ impl Endpoints {
         });
     }
 
-    /// Records that the replica at `url` is faulty, so that it is skipped for twice as long as the last time.
+    /// Records that the replica at `url` is faulty, so that calls skip it for a while. That period doubles, up to a
+    /// limit, each time the replica is found faulty again.
     pub(crate) fn avoid(&self, url: &str) {
         self.with_member(url, |member| {
             let cooldown = member.faulty_cooldown.map_or(limits::FAILED_ENDPOINT_COOLDOWN, |last| last * 2);

@@ -92,7 +92,9 @@ impl Endpoints {
 }
 
 impl EndpointSet {
-    /// Applies a new list of replicas, unless this client keeps to its configured endpoints.
+    /// Updates the endpoints from `header`, the comma-separated list of replicas in a response. Leaves them unchanged
+    /// if the client is restricted to its configured endpoints, or if the cluster has never listed any of those, as
+    /// when the client connects through a load balancer.
     fn follow(&mut self, header: &str, has_token: bool) {
         header.clone_into(&mut self.listed.header);
         let urls = self.to_urls(header.split(','));

@@ -106,8 +106,8 @@ impl<'a> Attachment<'a> {
         stream.message().await.map_err(|status| Error::from_status(&status))
     }
 
-    /// Discards the stream and backs off before it is reopened. A stream that ends without an exit status means that
-    /// the agent is shutting down.
+    /// Discards the output stream and sleeps for the next backoff delay, after which the caller opens a new one. This
+    /// is needed when a stream ends without an exit status, which means that the agent is shutting down.
     async fn reopen(&mut self) {
         self.stream = None;
         tokio::time::sleep(self.backoff.pause()).await;

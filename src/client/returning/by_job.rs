@@ -45,15 +45,15 @@ impl ReturnOptions {
         Self { exit_code: exit_code.into(), ..self }
     }
 
-    /// Restricts the return to the lease with this epoch. Otherwise it applies to the worker's latest job with the
-    /// given id, so set this if you reuse job ids and your call may be late or repeated.
+    /// Makes the call end only the lease with this epoch (fencing token). Otherwise it applies to the worker's latest
+    /// job with the given id. Set this if you reuse job ids and your call may be late or repeated.
     pub fn epoch(self, epoch: impl Into<Option<u64>>) -> Self {
         Self { epoch: epoch.into(), ..self }
     }
 
-    /// Declares whether you know that nothing uses the worker any more. If you do not, a lease-only worker (one that
-    /// runs no commands, such as a database) is cleaned only once its holder has returned it too, or has had time to
-    /// stop.
+    /// Pass `true` to confirm that nothing uses the worker any more. This matters for a lease-only worker (one that
+    /// runs no commands, such as a database). Without the confirmation, its cleaning waits until the lease holder has
+    /// given it back too, or has had time to stop.
     pub fn work_stopped(self, work_stopped: bool) -> Self {
         Self { work_stopped, ..self }
     }
@@ -73,7 +73,8 @@ impl ReturnOptions {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct ReturnedWorker {
-    /// The resource name of the return, `pools/{pool}/workers/{worker}/returns/{return}`.
+    /// The resource name of the operation that takes the worker back and cleans it:
+    /// `pools/{pool}/workers/{worker}/returns/{return}`.
     pub return_name: String,
     /// The epoch of the lease that was returned.
     pub epoch: u64,
@@ -84,8 +85,8 @@ pub struct ReturnedWorker {
 }
 
 impl Client {
-    /// Returns the worker that `job` holds, without the lease's secret. The client's account must be allowed to stop
-    /// the job.
+    /// Gives the worker that `job` holds back to its pool, without needing the lease's secret. The client's account
+    /// must be allowed to stop the job.
     ///
     /// Unless you use [`ReturnOptions::no_wait`], `Ok` means that the worker was found clean. If the job's worker was
     /// already returned, the call reports that return. The name from [`Client::held_by`] is recorded as the actor.

@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 
 use tracing::Level;
 
-/// Whether standard error is the journal. `JOURNAL_STREAM` may be inherited from a parent that has redirected it.
+/// Whether standard error is connected to systemd's journal. It is not enough that `JOURNAL_STREAM` is set, because the
+/// variable may be inherited from a parent that has redirected standard error.
 static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
     let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };
     rustix::fs::fstat(std::io::stderr()).is_ok_and(|file| stream == format!("{}:{}", file.st_dev, file.st_ino))

@@ -172,8 +172,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Deletes expired accounts if the table is full. This changes the state, so the caller must not refuse the command
-    /// afterward.
+    /// Makes room for a new account by deleting expired ones if the account table is full, and fails if none has
+    /// expired. This changes the state, so the caller must not refuse the command afterward.
     pub(super) fn make_room_for_account(&mut self, role: Role) -> Result<(), Refusal> {
         let limit = limits::ACCOUNTS_MAX + if role == Role::Agent { 0 } else { limits::ACCOUNTS_RESERVED };
         if self.state.accounts.len() < limit {

@@ -41,8 +41,8 @@ pub(super) enum WaiterEndReason {
 }
 
 impl Entry<'_> {
-    /// Acquires one worker or, if `several` is set, that many workers atomically. Queues the request if it cannot be
-    /// granted yet.
+    /// Leases one worker or, if `several` is set, that many workers atomically. Queues the request if it cannot be
+    /// granted yet and is willing to wait. `mark` holds the request ID by which retries are recognized.
     pub(super) fn acquire(
         &mut self,
         acquire: &AcquireWorker,
@@ -83,8 +83,8 @@ impl Entry<'_> {
         Ok(self.enqueue_waiter(acquire, place, key, holder_for_acquire(acquire, &spec, mark)))
     }
 
-    /// Returns the queue position of an acquire request that arrives now, which is behind all waiting requests of the
-    /// same rank.
+    /// Returns the queue position of an acquire request that arrives now. The position depends on the arrival time and
+    /// the priority, and requests that are already waiting win ties.
     fn queue_position(&self, acquire: &AcquireWorker, spec: &PoolSpec) -> Place {
         (rank(self.now(), acquire.priority.min(spec.priority_max)), WaiterId(u64::MAX))
     }
@@ -151,8 +151,8 @@ impl Entry<'_> {
         self.emit_event(EventKind::WaiterEnded { pool: waiter.pool, waiter: id, request: waiter.request, end, waited });
     }
 
-    /// Ends a queued acquire request like `end_waiter`, and offers the workers reserved for it to other waiting
-    /// requests.
+    /// Ends a queued acquire request without granting it a worker. If it wanted several workers, those reserved for it
+    /// so far become available to other queued requests.
     fn end_waiter_and_free_reserved(&mut self, id: WaiterId, ending: WaiterEndReason) {
         let kept = self.state.waiters.get(&id).filter(|_| self.state.requested_worker_count(id) > 1);
         let pool = kept.map(|waiter| waiter.pool.clone());

@@ -1,4 +1,5 @@
-//! Moves workers from Ready to Available, and withdraws them again for cordons and idle checks.
+//! Moves workers from Ready (clean) to Available (open to new leases), and takes them out of Available when they are
+//! cordoned or due for a periodic check.
 //!
 //! # Invariants
 //!
@@ -34,8 +35,9 @@ impl Entry<'_> {
         Ok(self.state_change_outcome(id))
     }
 
-    /// Makes a Ready worker Available unless it is cordoned, and leases it to a matching queued request. The worker's
-    /// last cleaning receipt must still be recent enough.
+    /// Moves a worker from Ready (clean) to Available (open to new leases), unless it is cordoned. If a queued request
+    /// matches, the worker is then leased to it. The caller must ensure that the worker's last cleaning is recent
+    /// enough.
     pub(super) fn offer_unless_cordoned(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
@@ -55,7 +57,7 @@ impl Entry<'_> {
         self.serve_waiter(id);
     }
 
-    /// Returns the sort key of a worker that becomes free.
+    /// Returns the key that places a newly free worker in the order in which its pool leases out free workers.
     fn offer_for(&self, worker: &Worker, pool: &Pool) -> Offer {
         let policy = pool.spec.placement.policy;
 
@@ -99,8 +101,9 @@ impl Entry<'_> {
     }
 }
 
-/// Returns the time at which a worker that has been free since `free_since` is cleaned again, or `None` if it never is.
-/// That is at its idle check or when it reaches `max_age`, in which case the cleaning retires it.
+/// Returns the time at which a worker that has been free since `free_since` is cleaned again. This is the earlier of
+/// its periodic idle check and the time at which it reaches `max_age`, when the cleaning retires it. Returns `None` if
+/// the pool has neither setting.
 pub(super) fn next_check_time(worker: &Worker, spec: &PoolSpec, free_since: LogTime) -> Option<LogTime> {
     let idle_check = spec.idle_check.map(|after| next_idle_check_time(&worker.id, free_since, after.0));
     let too_old = spec.reuse.max_age.map(|age| worker.registered.at + age);

@@ -27,7 +27,8 @@ use super::cleaning::{CleaningExit, CleaningRunResult};
 use super::entry::Entry;
 
 impl Entry<'_> {
-    /// Ends the cleaning of a worker whose receipt was accepted.
+    /// Moves a worker from Cleaning to its next state after the agent's cleaning report was accepted. A state change
+    /// that was requested earlier, such as a retirement, takes effect now.
     pub(super) fn finish_successful_cleaning(&mut self, id: &WorkerId, mut run_result: CleaningRunResult<'_>) {
         self.record_passed_check(id);
         self.complete_host_start(id);
@@ -140,8 +141,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Builds the Retired state for a worker. Its row is kept for `retention.retired`, or for `retention.lost` if that
-    /// is longer and its disconnected agent must learn that the worker cannot return.
+    /// Builds the Retired state for a worker, including the time at which its record is deleted. That is normally after
+    /// `retention.retired`. If a disconnected agent has yet to learn that the worker is retired for good, the record is
+    /// also kept for at least `retention.lost`.
     pub(super) fn retired_state(&self, id: &WorkerId, reason: RetiredReason) -> WorkerState {
         let retention = &self.spec(id).retention;
         let has_session = self.state.workers.get(id).is_some_and(|worker| worker.session.is_some());
@@ -150,8 +152,8 @@ impl Entry<'_> {
         WorkerState::Retired { reason, remove_at: self.now() + kept, acknowledged: false }
     }
 
-    /// Builds the Maintenance state for `reason`, including its retry time, and returns it with the effective reason. A
-    /// worker that was declared broken always gets the reason `DeclaredBroken`.
+    /// Builds the Maintenance state for a worker, including the time of its next automatic retry. Also returns the
+    /// reason that the state records: `DeclaredBroken` if the worker was declared broken, and `reason` otherwise.
     pub(super) fn maintenance_state_for(
         &self,
         id: &WorkerId,

@@ -41,7 +41,8 @@ pub(super) struct CleaningStartDetails {
     pub(super) ended_job: Option<EndedJob>,
 }
 
-/// The verdict, report and evidence with which a cleaning run is closed.
+/// The result of one attempt to clean a worker: the verdict, the agent's report if it sent one, and the observation
+/// that explains a failure.
 pub(super) struct CleaningRunResult<'a> {
     pub(super) verdict: Verdict,
     pub(super) report: Option<CleaningRunReport<'a>>,
@@ -72,7 +73,8 @@ impl CleaningRunResult<'_> {
 }
 
 impl Entry<'_> {
-    /// Creates the first cleaning run of a new return. The caller stores it in the worker's row.
+    /// Builds the Cleaning state for the first attempt to clean a worker, and starts the history record that covers all
+    /// attempts. The caller must store the state in the worker's row.
     pub(super) fn create_first_cleaning_run(
         &mut self,
         id: &WorkerId,
@@ -113,8 +115,8 @@ impl Entry<'_> {
         cleaning
     }
 
-    /// Moves a worker to Cleaning and returns the ID of the new return, which tracks the cleaning to its end. This is
-    /// the only way for an existing worker to enter Cleaning.
+    /// Moves a worker to Cleaning, and returns the ID of the record that tracks this cleaning over all its attempts.
+    /// `step` is the kind of state transition. This is the only way for an existing worker to enter Cleaning.
     pub(super) fn begin_cleaning(
         &mut self,
         id: &WorkerId,
@@ -148,7 +150,8 @@ impl Entry<'_> {
         self.complete_departure(id);
     }
 
-    /// Closes the worker's current cleaning run, moves the worker out of Cleaning and records the result of its return.
+    /// Moves a worker from Cleaning to the state in `exit`. Records the result of its last cleaning attempt
+    /// (`run_result`) and that of the cleaning as a whole.
     pub(super) fn leave_cleaning(&mut self, id: &WorkerId, run_result: CleaningRunResult<'_>, exit: CleaningExit) {
         let CleaningExit { step, to, result, audit } = exit;
         // Check this first, because closing the run may delete the settings that contain its plan.
@@ -172,7 +175,8 @@ impl Entry<'_> {
         self.update_pool_outage(id);
     }
 
-    /// Writes the history row of the worker's current cleaning run. The caller must update the worker's row.
+    /// Records the worker's current cleaning attempt in the history, with its verdict and the agent's report. The
+    /// caller must update the worker's own state.
     fn close_cleaning_run(
         &mut self,
         id: &WorkerId,
@@ -259,8 +263,8 @@ impl Entry<'_> {
         self.new_cleaning_run(id, &spec, Step::Replace, run_result, |cleaning| cleaning.replaced = replaced);
     }
 
-    /// Restarts the current cleaning run if an operator action changed whether it should only stop the job or clean the
-    /// worker fully. The agent aborts the old run, which does not count as an attempt.
+    /// Restarts a worker's cleaning if an operator action has changed what the agent must do: only stop the job, or
+    /// clean the worker fully. The aborted attempt does not count toward the limit on attempts.
     pub(super) fn restart_run_if_scope_changed(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let stop_only = worker.stop_only();

@@ -21,7 +21,8 @@ use super::entry::{Entry, TransitionDetail};
 use super::leases::LeaseEndDetails;
 
 impl State {
-    /// Returns `true` if an operator may release the worker's name to another agent.
+    /// Returns `true` if an operator may let another agent register a worker under this worker's name, because the
+    /// worker was lost or its own agent has given it up.
     pub fn may_release(&self, worker: &Worker) -> bool {
         match &worker.state {
             WorkerState::Lost { .. }
@@ -55,8 +56,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Retires a worker that its agent gives up, after its lease and cleaning if it has them. `now` ends the lease
-    /// immediately.
+    /// Retires a worker at the request of its own agent. If the worker is leased or being cleaned, it is retired once
+    /// the cleaning ends. If `now` is `true`, the lease is ended immediately.
     pub(super) fn depart_worker(&mut self, id: &WorkerId, now: bool, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let kind = worker.state.kind();
@@ -116,7 +117,8 @@ impl Entry<'_> {
         self.transition_worker(id, Step::Retire, to, detail);
     }
 
-    /// Returns the reason for a retirement that was requested by `by`.
+    /// Returns the reason to record when a worker is retired on request. `by` says whether the request came from an
+    /// operator, a drain or the worker's agent.
     pub(super) fn requested_retirement_reason(&self, id: &WorkerId, by: MoveOrigin) -> RetiredReason {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match by {

@@ -46,8 +46,8 @@ pub fn apply_membership(state: &mut State, voters: BTreeSet<ReplicaId>) {
     }
 }
 
-/// Records the oldest revision at which the replicas' state digests disagree. If there is none, starts a grace period
-/// so that clients and agents can renew and report before deadlines are enforced.
+/// Records in `state` the oldest revision at which the replicas' state checksums disagree. If they no longer disagree,
+/// starts a grace period, so that clients can renew leases and agents can report before deadlines are enforced.
 fn update_digest_disagreement(state: &mut State) {
     let open = state.marks.iter().find(|(_, mark)| mark.is_disputed()).map(|(mark, _)| *mark);
     let group = state.edit_cluster_state();
@@ -58,8 +58,9 @@ fn update_digest_disagreement(state: &mut State) {
 }
 
 impl Entry<'_> {
-    /// Marks this log entry as a point at which replicas compare state digests, if a comparison is due, and returns
-    /// `true` if it did. `only_ticks` says that the entry contains nothing but `Tick` commands.
+    /// Makes this log entry a point at which replicas compare checksums of their states, if a comparison is due.
+    /// Returns `true` if it did. `before` is the replicated clock's time before this entry, and `only_ticks` says that
+    /// the entry contains nothing but `Tick` commands.
     pub(super) fn create_digest_mark_if_due(&mut self, before: LogTime, only_ticks: bool) -> bool {
         let revision = self.moment.revision;
         let every = limits::DIGEST_MARK_EVERY.0;

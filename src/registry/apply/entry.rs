@@ -123,8 +123,9 @@ impl<'a> Entry<'a> {
         Err(Refusal::SessionEnded { session, current: self.successor_session(worker, session) })
     }
 
-    /// Returns the agent session that replaced `session`, if any. This is the session that serves the worker or, if the
-    /// worker is retired or was not registered again, its agent's live session.
+    /// Returns the agent session that has replaced `session`, or `None` if none has. This is normally the session that
+    /// now serves `worker`. For a worker without one, because it is retired or was not registered again, it is the live
+    /// session of the worker's agent.
     pub(super) fn successor_session(&self, worker: &Worker, session: SessionId) -> Option<SessionId> {
         let agents = || self.state.agents.get(&worker.agent).and_then(|agent| agent.session);
         worker.session.or_else(agents).filter(|live| *live != session)

@@ -129,7 +129,8 @@ fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<
     None
 }
 
-/// Returns a failing evaluation if a custom agent reports any step as not done, including one of its own.
+/// Returns a failing evaluation if the cleaning report comes from a user-written agent and any step in it failed or was
+/// not done. This includes steps that the agent added to those of the pool.
 fn failed_custom_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     if criteria.source != ReceiptSource::CustomAgent {
         return None;
@@ -144,14 +145,14 @@ fn failed_custom_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) 
     })
 }
 
-/// Returns `true` if the agent did not observe a cleaning step's post-condition, or if the step reports leftovers
-/// despite the observation.
+/// Returns `true` if a cleaning step failed: the agent could not confirm that the step had its intended effect, or it
+/// still found leftovers of the job.
 fn step_failed(seen: &StepView<'_>) -> bool {
     !seen.observed || seen.left > 0
 }
 
-/// Returns a failing evaluation for the first health probe of the cleaning plan, or of a custom agent, that did not
-/// pass. Suspended probes are ignored.
+/// Returns a failing evaluation for the first health probe that did not pass according to the agent's cleaning report.
+/// This covers the pool's probes, followed by any that a user-written agent added. Suspended probes are ignored.
 fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     let planned = criteria.spec.plan.probes.iter().map(|probe| (probe.name.clone(), true));
     let custom = receipt.checks.iter().filter(|_| criteria.source == ReceiptSource::CustomAgent);
@@ -176,7 +177,7 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Opt
     })
 }
 
-/// Returns the maintenance reason for a step whose post-condition was not observed.
+/// Returns the reason with which a worker goes to Maintenance when this cleaning step fails.
 fn maintenance_reason_for_step(step: &PlanStep) -> MaintenanceReason {
     match &step.kind {
         StepKind::Stop | StepKind::Strays => MaintenanceReason::LeftoverProcesses,

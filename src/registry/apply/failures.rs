@@ -32,8 +32,9 @@ use crate::violation::Violations;
 use super::entry::{Entry, validate_actor_and_reason};
 
 impl Entry<'_> {
-    /// Returns the job key under which the failures of a job with these labels are counted: `TEAM/KEY`, or `KEY` if the
-    /// job has no team.
+    /// Returns the key under which the failures of a job with these labels are counted: `TEAM/KEY`, or `KEY` if the job
+    /// has no team. `KEY` is the value of the label by which the pool groups related jobs. Returns `None` if there is
+    /// no such label.
     pub(super) fn job_key_of(&self, pool: &PoolId, labels: &Labels) -> Option<Arc<str>> {
         let spec = &self.state.pools.get(pool)?.spec;
         let key = spec.faults.key_of(labels)?;
@@ -67,8 +68,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Records that the job declared its worker broken or not reusable through a file in its directory, as reported in
-    /// a cleaning receipt. Later cleaning runs may report this again. The receipt is still evaluated as usual.
+    /// Records that a job has declared its worker broken or not reusable. The job does so by creating a file in its
+    /// directory, which the agent mentions in its cleaning report and may mention again in later ones. The rest of the
+    /// report is still evaluated as usual.
     pub(super) fn record_declaration(&mut self, id: &WorkerId, cleaning: &Cleaning, declared: Declaration) {
         if self.spec(id).failure_options.advisory_declarations {
             // The agent repeats the declaration in every receipt until the next lease, so only the first one is
@@ -183,8 +185,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Counts a worker's move to Maintenance against the probe or step that caused it, and opens the circuit breaker if
-    /// it trips. Runs with an older settings `generation` are ignored, because they say nothing about the current plan.
+    /// Counts a worker's move to Maintenance against `culprit`, the health probe or cleaning step that failed. If it
+    /// has failed on too many workers, a probe is suspended, and a step raises a warning. The failure is ignored if
+    /// `generation`, the version of the pool settings that the cleaning used, is out of date.
     pub(super) fn count_breaker_failure(&mut self, id: &WorkerId, generation: u64, culprit: Culprit) {
         let pool = self.state.pools.get(&id.pool).expect("every worker has a pool");
         let rules = pool.spec.breaker;
@@ -255,7 +258,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Closes a circuit breaker and restarts its count. Emits an event if this resumes a suspended probe.
+    /// Closes the circuit breaker of `culprit`, a health probe or cleaning step, and resets its count of failed
+    /// workers. If this resumes a suspended probe, emits an event with `actor` and the reason `because`.
     fn reset_breaker(&mut self, pool: &PoolId, culprit: Culprit, actor: &Arc<str>, because: &Arc<str>) {
         let breakers = &self.state.pools.get(pool).expect("the caller has found the pool").breakers;
         let since = breakers.get(&culprit).and_then(|breaker| breaker.open_since);

@@ -54,8 +54,8 @@ pub(super) struct LeaseHolder {
 }
 
 impl Entry<'_> {
-    /// Picks the best `count` free workers that match an acquire at this queue position. Returns `None` if there are
-    /// too few.
+    /// Picks the best `count` free workers for an acquire request, or returns `None` if too few match. Skips workers
+    /// that are reserved for requests ahead of `place`, this request's position in the queue.
     pub(super) fn choose_workers(
         &mut self,
         acquire: &AcquireWorker,
@@ -150,7 +150,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns the queue position of the first waiter that matches the worker.
+    /// Returns the position of the first queued acquire request that the worker matches, or `None` if it matches none.
     fn first_waiter_for(&self, id: &WorkerId) -> Option<Place> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
@@ -164,8 +164,9 @@ impl Entry<'_> {
         unnamed.chain(named.filter_map(|(_, queue)| queue.waiters.first().copied())).min()
     }
 
-    /// Leases `workers` to a queued request. Returns `false` if the request was ended instead because its job key has
-    /// been blocked. Both cases count against the log entry's limit on grants, which keeps the work per entry bounded.
+    /// Leases `workers` to a queued acquire request and returns `true`. If the job's key (the label that groups related
+    /// jobs) has been blocked meanwhile, ends the request instead and returns `false`. Both cases count against the
+    /// limit on grants per log entry. `turn` is the request's rank if the pool uses fair sharing.
     pub(super) fn grant_workers_to_waiter(
         &mut self,
         workers: &[WorkerId],
@@ -225,15 +226,17 @@ impl Entry<'_> {
         true
     }
 
-    /// Offers reserved workers to other waiters after a multi-worker acquire has stopped waiting.
+    /// Leases a pool's free workers to its queued requests, after a request for several workers has left the queue and
+    /// no longer reserves them.
     pub(super) fn release_reserved_workers(&mut self, pool: &PoolId) {
         if self.state.has_reserved_workers(pool) {
             self.serve_pool(pool);
         }
     }
 
-    /// Releases the reservations of any multi-worker acquire that can no longer be satisfied because this worker left
-    /// service. The workers are granted in the next entry, since this entry may take more workers out of service.
+    /// Frees the workers that are reserved for a queued multi-worker request, if the pool can no longer satisfy that
+    /// request now that worker `id` has left service. Other requests get them in the next log entry, since this entry
+    /// may take more workers out of service.
     pub(super) fn release_unsatisfiable(&mut self, id: &WorkerId) {
         if !self.state.has_multi_worker_waiters() || !self.state.has_reserved_workers(&id.pool) {
             return;
@@ -319,8 +322,9 @@ impl State {
         index.is_some_and(|index| index.waiting > 0 && index.counts[StateKind::Available as usize] > 0)
     }
 
-    /// Returns `true` if no earlier queued request has a claim on the free workers of this label class. Only a
-    /// multi-worker acquire that is still collecting workers can have such a claim.
+    /// Returns `true` if a request at queue position `place` may take the free workers of `class`, a group of workers
+    /// with identical labels. It may not if they are reserved for an earlier request that wants several workers and is
+    /// still collecting them.
     fn has_first_claim_on_class(
         &self,
         pool: &PoolId,
@@ -351,8 +355,9 @@ impl State {
         free && self.has_first_claim_on_class(&id.pool, index, worker.class, place)
     }
 
-    /// Returns the `count` preferred free workers from these label classes (groups of workers with identical labels),
-    /// or `None` if too few are available to this requester. `contains` tests whether a class is among `classes`.
+    /// Returns the best `count` free workers from `classes` (groups of workers with identical labels), or `None` if
+    /// there are too few. Skips workers that are reserved for requests ahead of queue position `place`. `contains`
+    /// tests whether a class is among `classes`.
     fn free_workers_in_classes<'a>(
         &self,
         pool: &PoolId,
@@ -374,8 +379,8 @@ impl State {
         best_free_workers(pool, index, classes.filter(|class| has_free(class) && is_unreserved(class)), count)
     }
 
-    /// Returns the free workers to lease to the first request of a wait queue in a pool without fair sharing, or `None`
-    /// if there are too few.
+    /// Returns the free workers to lease to the request at position `place`, which heads the wait queue `key`. Returns
+    /// `None` if there are too few. This is only for pools without fair sharing.
     pub(crate) fn free_workers_for_waiter(&self, pool: &PoolId, key: &QueueKey, place: Place) -> Option<Vec<WorkerId>> {
         let ((name, selector), count) = key;
         let place = (false, place);

@@ -43,14 +43,16 @@ impl Entry<'_> {
         self.state.handover_deadline(id).unwrap_or(self.now())
     }
 
-    /// Returns the time until which the worker must neither be reported as clean nor be deleted, if there is one.
+    /// Returns the time until which a former lease holder may still be using the worker. Until then, the worker must
+    /// neither be reported as clean nor be deleted. Returns `None` if there is no such holder, or if the cluster's
+    /// feature level is too low to enforce this.
     pub(super) fn enforced_handover_deadline(&self, id: &WorkerId) -> Option<LogTime> {
         self.state.handover_deadline(id).filter(|_| self.has_feature_level(limits::SCHEDULERS_LEVEL))
     }
 
-    /// Prepares the cleaning of a worker whose lease is about to end. If the holder uses the worker directly rather
-    /// than through the agent, this delays the cleaning to give the holder time to stop, unless `holder_stopped` says
-    /// that it already has.
+    /// Delays the cleaning of a worker whose lease is about to end, to give the holder time to stop using it. This only
+    /// applies to workers that are used directly rather than through the agent, such as databases. There is no delay if
+    /// `holder_stopped` is `true`.
     pub(super) fn begin_handover(&mut self, id: &WorkerId, cause: Cause, holder_stopped: bool) {
         if self.state.awaited_holder(id).is_none() {
             self.state.former_holders.remove(id);
@@ -92,8 +94,9 @@ impl Entry<'_> {
         self.spec(id).cleaning.stop_grace.max(limits::HOLDER_STOP_TIME_MIN)
     }
 
-    /// Accepts the confirmation that the holder of an ended lease has stopped. The caller must have authorized it.
-    /// Returns the ID of the worker's return, or `None` if the worker does not wait for this holder.
+    /// Records that the holder of the ended lease `epoch` has stopped using the worker, so that cleaning need not wait
+    /// for it any longer. Returns the ID of the record that tracks the cleaning, or `None` if the worker was not
+    /// waiting for this holder. The caller must have authorized the request.
     pub(super) fn accept_late_return(&mut self, id: &WorkerId, epoch: Token, outcome: JobOutcome) -> Option<Token> {
         let (job, _) = self.state.handover(id)?.lease.filter(|(_, awaited)| *awaited == epoch)?;
         let worker = self.state.workers.get(id)?;
@@ -148,7 +151,8 @@ impl Entry<'_> {
         self.reschedule_moved_holder(id, epoch, self.now());
     }
 
-    /// Replaces the worker's cleaning run, if it has one and the time at which it may start has changed.
+    /// Restarts a worker's cleaning if its earliest start time has changed. That time depends on when the former lease
+    /// holders stop using the worker. Does nothing unless the worker is in the Cleaning state.
     fn reschedule_cleaning(&mut self, id: &WorkerId) {
         let cleaning = self.state.workers.get(id).and_then(Worker::cleaning);
         if cleaning.is_some_and(|cleaning| cleaning.not_before.max(self.now()) != self.earliest_cleaning_time(id)) {
@@ -176,7 +180,8 @@ impl Entry<'_> {
         self.emit_worker_note(id, Note::LabelsChanged { before });
     }
 
-    /// Cleans a pool's free lease-only workers again, after its hooks or probes have changed.
+    /// Cleans a pool's free lease-only workers (those that run no commands, such as databases) again, after the pool's
+    /// cleaning hooks or health probes have changed.
     pub(super) fn recheck_after_plan_change(&mut self, pool: &PoolId) {
         let first = WorkerId { pool: pool.clone(), name: "".into() };
         let workers = self.state.workers.range(first..).take_while(|(id, _)| id.pool == *pool);

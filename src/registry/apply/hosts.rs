@@ -85,7 +85,8 @@ impl Entry<'_> {
         Ok(Outcome::HostsChanged { host, etag: self.state.fleet(pool).etag })
     }
 
-    /// Gives up on a host that has not joined in time, or continues to drain a host.
+    /// Handles an autoscaled host whose deadline has passed. If the host is draining, retires its remaining workers.
+    /// Otherwise it has failed to join the cluster in time, and its deletion begins.
     pub(super) fn advance_host(&mut self, pool: &PoolId, name: &Arc<str>) -> Result<Outcome, Refusal> {
         let id = &(pool.clone(), name.clone());
         let host = self.host(id)?;
@@ -343,7 +344,8 @@ impl Entry<'_> {
         Ok(Some(id))
     }
 
-    /// Returns `true` if the agent runs on a managed host that may not get further workers.
+    /// Returns `true` if the agent runs on an autoscaled host that is being drained or deleted, and so may not register
+    /// further workers.
     pub(super) fn is_host_leaving(&self, agent: &AgentId) -> bool {
         self.state.host_of_agent(agent).is_some_and(|(_, host)| host.state >= HostState::Draining)
     }

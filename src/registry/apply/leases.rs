@@ -132,8 +132,8 @@ impl Entry<'_> {
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
     }
 
-    /// Returns a worker for a caller that lacks the lease's secret. The server has checked that the caller may stop the
-    /// job.
+    /// Gives a worker back to its pool on behalf of a caller that lacks the lease's secret. The server has already
+    /// checked that the caller may stop the job.
     pub(super) fn return_job(&mut self, request: &ReturnJob) -> Result<Outcome, Refusal> {
         let ReturnJob { epoch, exit_code, work_stopped, .. } = *request;
         self.require_feature_level(limits::SCHEDULERS_LEVEL)?;
@@ -158,7 +158,8 @@ impl Entry<'_> {
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
     }
 
-    /// Combines a reported outcome with the meaning that the pool gives to the job's exit code.
+    /// Returns the job outcome to record. This is the reported `outcome`, unless the pool's `faults.exit_codes` setting
+    /// maps `exit_code` to a more severe one: that the worker is broken or must not be reused.
     fn outcome_with_exit_code(&self, id: &WorkerId, outcome: JobOutcome, exit_code: Option<u8>) -> JobOutcome {
         outcome.and(exit_code.and_then(|code| self.spec(id).faults.exit_codes.get(&code)).copied())
     }
@@ -177,8 +178,8 @@ impl Entry<'_> {
         Ok(Outcome::LeaseEnded { worker: id.clone(), epoch, cause })
     }
 
-    /// Ends a worker's lease and moves it to Cleaning, and on to Lost if its agent is disconnected. Returns the ID of
-    /// the return that tracks the cleaning.
+    /// Ends a worker's lease and moves the worker to Cleaning, and on to Lost if its agent is disconnected. Returns the
+    /// ID of the record that tracks the cleaning.
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEndDetails) -> Token {
         let now = self.now();
         let ended_job = self.ended_job(id, cause, &end);

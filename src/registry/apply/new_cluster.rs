@@ -143,9 +143,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Gives every pool and worker a new etag, because a client with an older one may have seen a change that the
-    /// restore lost. No cleaning run may be in progress, since it refers to the pool's settings by their old version
-    /// number.
+    /// Gives every pool and worker a new etag after a restore from backup, because a client with an older one may have
+    /// seen a change that the restore lost. No cleaning may be in progress, since it would refer to the pool's settings
+    /// by their old version number.
     fn renew_etags(&mut self) {
         let first = self.state.first_generation();
         let pools: Vec<PoolId> = self.state.pools.iter().map(|(id, _)| id.clone()).collect();
@@ -176,8 +176,8 @@ impl Entry<'_> {
     }
 }
 
-/// Shifts a worker's deadlines by `shift`. Connected workers without a lease get their deadlines later, when their
-/// sessions end.
+/// Postpones a worker's deadlines by `shift`, the amount by which a restore from backup advanced the replicated clock.
+/// Cleaning, Ready and Available workers get their deadlines later, when the restore ends their agents' sessions.
 fn postpone_worker_deadlines(worker: &mut Worker, now: LogTime, shift: Millis) {
     if let Some(drain) = &mut worker.drain {
         drain.deadline = drain.deadline + shift;

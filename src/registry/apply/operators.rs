@@ -89,8 +89,8 @@ impl Entry<'_> {
         self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(audit)));
     }
 
-    /// Removes a worker's cordon. The reconciler (`due`) then proposes making the worker Available, which checks the
-    /// age of its cleaning receipt again.
+    /// Removes a worker's cordon, so that it can be leased again. The worker becomes Available only through a later
+    /// command from the leader, which checks that its last cleaning is still recent enough.
     fn uncordon_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
         self.state.change_worker(id, |worker| {
             // A drain without a cordon is a preemption rather than an operator's drain, so it stays.
@@ -103,8 +103,8 @@ impl Entry<'_> {
         self.restart_run_if_scope_changed(id);
     }
 
-    /// Cordons a worker and sets a deadline for its lease. Unless `within` is zero, the deadline is no earlier than the
-    /// one already granted to the holder.
+    /// Cordons a worker and schedules its lease to end after `within`, when the worker is cleaned and moves to the
+    /// state `then`. The lease does not end before its current expiry time, unless `within` is zero.
     fn drain_worker(&mut self, id: &WorkerId, within: Millis, then: TargetState, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let granted = worker.lease().filter(|_| within > Millis(0)).map_or(LogTime(0), |lease| lease.deadline);
@@ -130,8 +130,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Moves a worker to Maintenance, retires it or holds it for inspection. If it is leased or being cleaned, the move
-    /// is deferred until cleaning ends. `now` ends the lease immediately.
+    /// Carries out an operator's request (`then`) to move a worker to Maintenance, retire it or hold it for inspection.
+    /// If the worker is leased or being cleaned, the move is deferred until cleaning ends. If `now` is `true`, the
+    /// lease is ended immediately.
     fn request_state_change(&mut self, id: &WorkerId, then: TargetState, now: bool, audit: AuditInfo) {
         let actor = audit.actor.clone();
         let because = audit.reason.clone();
@@ -209,7 +210,8 @@ impl Entry<'_> {
     }
 }
 
-/// Refuses an operation that is conditional on a lease which no longer holds the worker.
+/// Refuses an operator action that was restricted to one specific lease, if that is no longer the worker's current
+/// lease.
 fn check_lease_condition(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
     let Operation::OfLease { epoch, operation } = operation else { return Ok(()) };
     if worker.lease().is_some_and(|lease| lease.epoch == *epoch) {

@@ -39,7 +39,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns `true` if retrying this worker out of Maintenance now does not count toward its retry limit.
+    /// Returns `true` if a worker is in Maintenance because of a failure that appears to be pool-wide. Cleaning and
+    /// checking it again then does not count toward its limit on automatic retries.
     pub(super) fn is_retry_exempt_from_limit(&self, worker: &Worker) -> bool {
         let WorkerState::Maintenance(maintenance) = &worker.state else { return false };
         let Some(cause) = outage_cause(&maintenance.reason) else { return false };

@@ -12,7 +12,8 @@ use crate::model::worker::Worker;
 use super::entry::Entry;
 
 impl Entry<'_> {
-    /// Applies the outcome that a holder reported. The worker must still have its lease.
+    /// Updates a worker's failure record with the job outcome that its lease holder reported, which may quarantine the
+    /// worker or mark it as broken or not reusable. Call this while the worker still has the lease.
     pub(super) fn record_job_outcome(&mut self, id: &WorkerId, outcome: JobOutcome) {
         let advisory = self.spec(id).failure_options.advisory_declarations;
         if let Some(declared) = outcome.declares().filter(|_| !advisory) {

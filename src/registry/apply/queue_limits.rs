@@ -13,8 +13,8 @@ use crate::store::index::{PoolIndex, WaitQueue};
 
 use super::entry::Entry;
 
-/// The number of shares into which a full queue's reserve capacity is divided. A team may still queue requests while it
-/// uses less than one share.
+/// The divisor that gives each team's allowance in a full queue. Once the queue has reached a limit, a team may still
+/// add requests while it uses less than `limit / TEAMS_IN_RESERVE`.
 const TEAMS_IN_RESERVE: usize = 10;
 
 /// Returns the size that a queue with this limit can reach, including the extra capacity that is reserved for the teams
@@ -56,14 +56,16 @@ impl Entry<'_> {
         if self.has_queue_room(limit, index.waiting as usize, own_waiters) { Ok(()) } else { queue_full(limit) }
     }
 
-    /// Returns `true` if one of the queue's limits lets a team add a request. `total` is the usage of all teams, and
-    /// `own` computes this team's. Once `limit` is reached, only teams that use little may add more.
+    /// Returns `true` if a team may add a request to a pool's queue under one of its size limits. `total` is the usage
+    /// of all teams, and `own` computes this team's. Once `total` reaches `limit`, a reserve remains for teams that use
+    /// less than a tenth of `limit`.
     fn has_queue_room(&self, limit: usize, total: usize, own: impl FnOnce() -> usize) -> bool {
         total < limit || (total < with_reserve(limit, self.state.feature_level()) && own() < limit / TEAMS_IN_RESERVE)
     }
 }
 
-/// Counts the label sets that these queues match. Queues for a named worker are not indexed by label set.
+/// Adds up, over these wait queues, the number of distinct sets of worker labels that each queue's selector matches.
+/// Queues for one specific worker are skipped, because they are not indexed by label set.
 fn count_matches<'a>(queues: impl Iterator<Item = (&'a QueueKey, &'a WaitQueue)>) -> usize {
     queues.filter(|(((name, _), _), _)| name.is_none()).map(|(_, queue)| queue.classes.len()).sum()
 }

@@ -40,7 +40,8 @@ pub(super) enum RegistrationKind {
 }
 
 impl Entry<'_> {
-    /// Determines how a reported worker joins the session, or why it is refused.
+    /// Determines whether a worker that an agent reports when it connects is new, already known, back from retirement
+    /// or taken over from another agent. Returns a refusal if the agent may not register it.
     pub(super) fn classify_registration(
         &self,
         open: &OpenSession,
@@ -80,8 +81,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns `true` if a worker may have these labels, because the pool already has this label set or is below its
-    /// limit on distinct label sets.
+    /// Returns `true` if a worker can get `labels` without exceeding the pool's limit on distinct label sets. `leaving`
+    /// identifies the worker's current label set, which does not count if no other worker has it.
     fn has_room_for_label_set(&self, id: &WorkerId, labels: &Labels, leaving: Option<u32>) -> bool {
         let index = self.state.index.pools.get(&id.pool).expect("the caller has found the pool");
         let ends = leaving.and_then(|class| index.classes.get(&class)).is_some_and(|class| class.members == 1);
@@ -99,7 +100,8 @@ impl Entry<'_> {
             && self.state.workers.get(&presence.worker).is_some_and(differs)
     }
 
-    /// Adds a reported worker to the session and returns its resulting state.
+    /// Adds a worker that a connecting agent has reported to the agent's new session, and returns the worker's
+    /// resulting state. `rebooted` says that the agent's host has rebooted since the previous session.
     pub(super) fn attach_worker(
         &mut self,
         open: &OpenSession,
@@ -234,8 +236,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Attaches a known worker to its agent's new session and resumes it from its current state. If there is a reason
-    /// to `recheck`, a free worker is cleaned again.
+    /// Attaches a known worker to its agent's new session, and resumes its cleaning or lease if it has one. If
+    /// `recheck` is set, a free worker is cleaned again, with that value as the cause.
     fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, recheck: Option<Cause>) {
         let was_silent = self.state.change_worker(id, |worker| {
             worker.edit_rare_fields(|rare| rare.released = None);
@@ -263,7 +265,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Ends the leases that were restored from a backup and whose workers the agent no longer reports.
+    /// Ends the leases that were restored from a backup and whose workers the reconnected agent no longer reports.
+    /// `awaited` lists the workers whose leases were waiting for that agent to reconnect.
     pub(super) fn end_unreported_leases(&mut self, awaited: &[WorkerId]) {
         for id in awaited {
             let worker = self.state.workers.get(id).expect("opening a session does not remove a worker");

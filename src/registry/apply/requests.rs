@@ -64,8 +64,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Refuses all commands but `Bootstrap` and `Tick` before bootstrap, and all but `ReportDigest` and `Tick` while
-    /// the replicas' state digests disagree.
+    /// Refuses a command if the cluster cannot accept writes. Before the cluster is initialized, only `Bootstrap` and
+    /// `Tick` are allowed. While the replicas' state checksums disagree, only `ReportDigest` and `Tick` are.
     fn check_cluster_writable(&self, command: &Command) -> Result<(), Refusal> {
         let group = self.state.group();
         if group.cluster.is_none() && !matches!(command, Command::Bootstrap(_) | Command::Tick) {
@@ -113,8 +113,9 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns the refusal for a request ID that a different request already used. For a retry, this also keeps the
-    /// ID's record until the end of the retry window, so that a delayed earlier copy cannot find the ID free.
+    /// Returns the refusal for a request whose ID, given in `mark`, was already used by a different request. If the
+    /// refused request is a retry, also keeps the ID reserved until that request expires, so that a delayed earlier
+    /// attempt is refused too.
     fn refuse_reused_id(&mut self, mark: &RequestMark) -> Refusal {
         let row = self.state.outcome(&mark.id).expect("the caller has found the row");
         let longer = row.lives_until < mark.not_after && self.check_request_window(&mark.id, mark.not_after).is_ok();
@@ -131,7 +132,9 @@ impl Entry<'_> {
         if not_after > latest { Err(Refusal::WindowTooLong { request: id.clone(), latest }) } else { Ok(()) }
     }
 
-    /// Refuses a request if the table of responses stored for retries, or this client's share of it, is full.
+    /// Refuses a request if the table of responses stored for retries, or this client's share of it, is full. The
+    /// client has acknowledged the responses with sequence numbers below `answered_below`, so they do not count toward
+    /// its share.
     pub(super) fn check_outcome_capacity(&self, id: &RequestId, answered_below: u64) -> Result<(), Refusal> {
         validate_request_id(id)?;
         if let RequestId::Numbered { client, .. } = id
@@ -182,8 +185,8 @@ impl Entry<'_> {
         self.state.put_outcome(&mark.id, row);
     }
 
-    /// Deletes the stored responses that the client has acknowledged, and records the highest acknowledged sequence
-    /// number.
+    /// Deletes the responses that were stored for a client's retries and that it has now acknowledged in `mark`, the
+    /// metadata of its current request. Also records the sequence number up to which it has acknowledged them.
     fn remove_acknowledged_outcomes(&mut self, client: &crate::id::ClientId, mark: &RequestMark) {
         self.state.change_client(client, |row| {
             row.answered_below = row.answered_below.max(mark.answered_below);

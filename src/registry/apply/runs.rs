@@ -25,7 +25,8 @@ use super::evaluate_receipt::{
 };
 use super::roots::is_free;
 
-/// The information that decides what happens after a run is closed. It is collected while the run is still open.
+/// The facts about an attempt to clean a worker that decide what happens next. They are collected before the attempt's
+/// result is applied to the worker.
 struct CleaningFollowUp {
     agent: AgentId,
     /// The version of the pool settings that the run used.
@@ -124,7 +125,8 @@ impl Entry<'_> {
         Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
     }
 
-    /// Responds to a repeated report as to the first one. Refuses a different receipt for the same run.
+    /// Handles an agent's repeated report on `closed`, a cleaning attempt that has already ended. Returns the original
+    /// response if `receipt` is the same as the first report, and a refusal otherwise.
     fn repeat_completion(
         &mut self,
         id: &WorkerId,
@@ -139,15 +141,17 @@ impl Entry<'_> {
         Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
     }
 
-    /// Returns `true` if the pool's cleaning plan has changed during the run in a way that requires another cleaning.
+    /// Returns `true` if a worker must be cleaned again because its pool's settings changed during the cleaning. A
+    /// change to the jobs' root file system always requires that. For a worker that runs no commands, so does any
+    /// change to the cleaning steps or health probes.
     fn is_plan_outdated(&self, worker: &Worker, criteria: ReceiptCriteria<'_>) -> bool {
         let used_plan = &criteria.spec.plan;
         let current_plan = &self.spec(&worker.id).plan;
         used_plan.root() != current_plan.root() || (self.needs_handover(worker) && used_plan != current_plan)
     }
 
-    /// Closes a run with its evaluated receipt, and remembers the result for repeated reports. Returns the worker's new
-    /// state.
+    /// Ends a worker's cleaning attempt according to the `evaluation` of the agent's report (`encoded`). Remembers the
+    /// result in case the agent repeats the report. Returns the worker's new state.
     fn record_receipt(
         &mut self,
         id: &WorkerId,
@@ -188,7 +192,10 @@ impl Entry<'_> {
         to
     }
 
-    /// Offers the worker or cleans it again, counts a failure, and rechecks the agent's other workers if necessary.
+    /// Takes the next steps after a cleaning attempt has left a worker in the state `to`. A Ready worker is made
+    /// available for leases, or cleaned again if the pool's cleaning settings changed meanwhile. A move to Maintenance
+    /// is counted against the probe or step that failed. If the agent's other workers may have caused leftovers, they
+    /// are cleaned again.
     fn follow_up_on_cleaning(&mut self, id: &WorkerId, to: StateKind, follow_up: CleaningFollowUp) {
         let CleaningFollowUp { agent, generation, culprit, plan_is_outdated, siblings_may_be_dirty } = follow_up;
         // Offering this worker can complete a multi-worker acquire, which must not get a dirty sibling with it, so the

@@ -15,7 +15,8 @@ use super::admission::next_check_time;
 use super::entry::Entry;
 
 impl Entry<'_> {
-    /// Reschedules a pool's workers if a setting that their deadlines depend on differs from `before`.
+    /// Recomputes the deadlines of a pool's workers, such as those for idle checks and retries, if the change of the
+    /// pool's settings from `before` to `after` affects them.
     pub(super) fn reschedule_after_update(&mut self, pool: &PoolId, before: &PoolSpec, after: &PoolSpec) {
         if before.hosts.keep_results != after.hosts.keep_results {
             self.wake_hosts_keeping_results(pool);

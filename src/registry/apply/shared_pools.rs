@@ -24,9 +24,9 @@ use super::entry::Entry;
 use super::grants::best_free_workers;
 
 impl Entry<'_> {
-    /// Checks an acquire request against the pool's limits on workers held at once. Returns `Ok(Some(_))` if a limit
-    /// blocks it for now, with the refusal to use if it does not wait. Returns an error if it wants more workers than a
-    /// limit ever allows.
+    /// Checks a request for `count` workers, at queue position `at`, against the pool's limits on workers held at once.
+    /// Returns `Ok(None)` if no limit blocks it. `Ok(Some(refusal))` means that the request must either wait or get
+    /// that refusal. Returns an error if `count` is more than a limit ever allows.
     pub(super) fn check_sharing_limits(
         &self,
         acquire: &AcquireWorker,
@@ -50,7 +50,8 @@ impl Entry<'_> {
         }))
     }
 
-    /// Grants free workers in the pools where the last command may have made a queued request eligible.
+    /// Leases free workers to queued requests in each pool where the command just applied may have unblocked a request,
+    /// for example by bringing a team below its limit on workers.
     pub(super) fn grant_in_changed_pools(&mut self) {
         while let Some(pool) = self.state.pools_to_serve.pop_first() {
             if self.state.has_reserved_workers(&pool) {
@@ -92,8 +93,9 @@ impl Entry<'_> {
         (granted, false)
     }
 
-    /// Moves the team of a request that was just served behind the other teams of equal rank, and returns the reasons
-    /// why it was this request's turn.
+    /// Records that fair sharing has granted `count` workers to the queued request `waiter`, so that its team now waits
+    /// behind the other teams with an equal claim. Returns an explanation of why the request was chosen, based on
+    /// `turn`, its rank in the fair-share order.
     pub(super) fn record_fair_share_turn(&mut self, waiter: &Waiter, count: u32, turn: FairShareRank) -> Grounds {
         let share = &self.state.index.shares[&waiter.pool];
         let sharing = &share.sharing;
@@ -113,8 +115,8 @@ impl Entry<'_> {
         grounds
     }
 
-    /// Adds a lease that is about to end to its team's usage. `job_finished` says that the holder ended the lease, so
-    /// that its duration is that of a whole job.
+    /// Adds the duration of a worker's lease, which is about to end, to the usage statistics of the job's team.
+    /// `job_finished` says that the holder ended the lease, so that its duration is that of a whole job.
     pub(super) fn record_lease_usage(&mut self, id: &WorkerId, job_finished: bool) {
         if self.state.feature_level() < limits::SHARING_LEVEL {
             return;
@@ -133,10 +135,10 @@ impl Entry<'_> {
         self.state.record_usage(&id.pool, account, &ended);
     }
 
-    /// Moves a team's waiting requests back in the queue, as if they arrived at `until`, when the team gives up the
-    /// last of the workers for which it is waiting. The delay equals the length of the lease, so teams share a scarce
-    /// worker by time rather than by number of jobs. Either all of the team's matching queues are delayed or none,
-    /// since otherwise one could starve another.
+    /// Delays a team's queued requests that match worker `id`, as if they had arrived at `until`, when the team's lease
+    /// of that worker ends. The delay equals the length of the lease, so teams share a scarce worker by time rather
+    /// than by number of jobs. If the team still holds another worker that matches any of those requests, none is
+    /// delayed, since delaying only some could starve them.
     fn delay_team_in_queues(&mut self, party: &TeamJobGroup, id: &WorkerId, class: u32, until: LogTime) {
         let share = &self.state.index.shares[&id.pool];
         let queues = &self.state.index.pools[&id.pool].wait_queues;
@@ -167,8 +169,8 @@ impl State {
         requested.min(self.pools.get(pool).expect("the caller has found the pool").spec.lease.ttl)
     }
 
-    /// Returns the queued request that fair sharing would serve first with a worker of label class `class`. If `name`
-    /// is given, requests for that specific worker are included.
+    /// Returns the rank of the queued request that fair sharing would serve first with a worker of `class`, a group of
+    /// workers with identical labels. If `name` is given, requests for that specific worker are included.
     pub(crate) fn first_in_turn(
         &mut self,
         pool: &PoolId,

@@ -31,7 +31,8 @@ const SIZE_LIMIT_SETTING: &str = "remuda.historyLimit";
 /// The size of the git history in bytes above which the job gets a shallow clone. Few projects reach it, and a larger
 /// history would delay every run on a worker that has not cached it.
 const DEFAULT_SIZE_LIMIT: u64 = 500 << 20;
-/// The numbers of recent commits to try, in turn, for a history that exceeds the limit.
+/// The numbers of recent commits to keep when a git history is too large to upload. They are tried in order until the
+/// history fits the size limit.
 const CUT_COMMIT_COUNTS: [usize; 5] = [10_000, 1000, 100, 10, 0];
 /// The number of layers (incremental pack files) at which all but the first are repacked, because git searches every
 /// pack for each object.
@@ -39,13 +40,14 @@ const MAX_LAYERS: usize = 64;
 /// The number of recent commits that are kept out of the first, large pack file, so that a rebase does not invalidate
 /// it.
 const RECENT_COMMITS: u32 = 20;
-/// The file in the store that holds the [`PackRecord`].
+/// The name of the file in the project's cache directory that describes the git packs built so far ([`PackRecord`]).
 const RECORD_FILE: &str = "history.json";
 
 /// A description of the git pack files that a run has built, which is saved so that the next run can reuse them.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 struct PackRecord {
-    /// The `shallow` file of the user's repository, and the size limit. If either changes, all packs are rebuilt.
+    /// The inputs with which the git packs were built: the content of the repository's `shallow` file, and the limit on
+    /// the history's size. If either changes, all packs are rebuilt.
     conditions: (String, u64),
     /// The commits whose parents are left out because of the size limit.
     cut: BTreeSet<String>,
@@ -60,7 +62,8 @@ struct PackLayer {
     pack: String,
 }
 
-/// A pack that is reused for as long as it would be built from the same input. `pack` is `None` if it would be empty.
+/// A git pack file from an earlier upload, which is reused for as long as `input`, a hash of what it was built from,
+/// stays the same. `pack` is its name, or `None` if there was nothing to pack.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct CachedPack {
     input: String,
@@ -162,7 +165,8 @@ impl History {
         commits.map(|commit| format!("{commit}\n")).collect()
     }
 
-    /// Makes `self.git` treat the repository as a shallow clone, if the size limit has truncated the history.
+    /// Makes `self.git` treat the repository as a shallow clone, if the size limit has truncated the history. `uncut`
+    /// runs git with the full history.
     fn apply_cut(&mut self, uncut: &Git, store: &Store) -> Result<(), Failure> {
         if !self.record.cut.is_empty() {
             let file = store.write_work_file("shallow", self.shallow_commits().as_bytes())?;
@@ -171,7 +175,8 @@ impl History {
         Ok(())
     }
 
-    /// Starts over with only the recent commits if the objects that still have to be packed exceed the size limit.
+    /// Truncates the git history to its recent commits if the objects that still have to be packed for the commits
+    /// `tips` exceed the size limit. The packs built so far are then discarded. `uncut` runs git with the full history.
     fn cut_if_too_large(&mut self, uncut: &Git, tips: &BTreeSet<String>, store: &Store) -> Result<(), Failure> {
         for count in CUT_COMMIT_COUNTS {
             if !self.exceeds_limit(tips) {
@@ -261,7 +266,8 @@ impl History {
         Ok(())
     }
 
-    /// Returns `cached` if it was built from the same input, and otherwise packs the objects that `list` returns.
+    /// Returns a git pack of the objects that `list` returns. Reuses `cached` if it was built from the same `input`, a
+    /// text that identifies those objects. Returns `None` if `input` is empty.
     fn cached_pack(
         &self,
         cached: Option<&CachedPack>,
@@ -290,7 +296,8 @@ impl History {
         self.git.stdout(&["rev-list", "--stdin", "--objects", self.missing_option()], revisions.as_bytes())
     }
 
-    /// Packs the listed objects into the store. Returns the pack's name, or `None` if the list is empty.
+    /// Writes a git pack file with the listed objects to the cache directory `store`. Returns the pack's name, or
+    /// `None` if the list is empty.
     fn write_pack(&self, objects: &[u8], store: &Store) -> Result<Option<String>, Failure> {
         if objects.is_empty() {
             return Ok(None);
@@ -307,7 +314,8 @@ impl History {
         Ok(Some(name))
     }
 
-    /// Adds the packs to the job's repository, and records them for the next run.
+    /// Adds the git pack files to the repository that is uploaded for the job, and saves their description so that the
+    /// next upload can reuse them.
     pub(super) fn add_files(&self, store: &mut Store) -> Result<(), Failure> {
         let others = [&self.record.tags, &self.record.staged].into_iter().flatten().flat_map(|cached| &cached.pack);
         for pack in self.record.layers.iter().map(|layer| &layer.pack).chain(others) {

@@ -93,7 +93,8 @@ impl Refs {
         defaults.chain(others.map(|(_, commit)| commit)).cloned().collect()
     }
 
-    /// Lists the tags whose commits are in the job's history. `git` must see that history.
+    /// Lists the git tags whose commits are in the history that is uploaded for the job. If that history was truncated,
+    /// `git` must be set up to see only the truncated history.
     pub(super) fn reachable_tags(&self, git: &Git) -> Result<Vec<Tag>, Failure> {
         // `HEAD` comes last, because git before 2.29 only uses the last of these options.
         let merged: Vec<_> = self.commits.values().chain(&self.head).map(|tip| format!("--merged={tip}")).collect();

@@ -49,8 +49,8 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens the store `name` for adding files, waiting for any other command that is doing so. Uses a temporary
-    /// directory if `cache` cannot be written.
+    /// Opens the cache directory `name` under `cache` for adding git files, and waits for any other command that is
+    /// adding some. Uses a temporary directory if `cache` is `None` or cannot be written.
     pub(super) fn open(cache: Option<&Path>, name: &str) -> Result<Self, Failure> {
         if let Some(stores) = cache.map(|cache| cache.join("git")) {
             if !stores.join(name).exists() {
@@ -133,8 +133,8 @@ impl Store {
         self.files.push((path.to_owned(), self.directory.join(EMPTY_DIRECTORY)));
     }
 
-    /// Returns the files of the job's repository, and lets other commands add files. The returned files exist for as
-    /// long as the store is open.
+    /// Releases the cache directory's write lock, and returns the files to upload, each as its path in `.git` and its
+    /// local path. The files are not deleted until `self` is dropped.
     pub(super) fn finish(&mut self) -> Vec<(String, PathBuf)> {
         if self.read_lock.try_lock().is_ok() {
             let used: HashSet<_> = self.files.iter().map(|(_, location)| location).collect();

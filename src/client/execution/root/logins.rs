@@ -153,7 +153,8 @@ fn best_entry<'a>(config: &'a Value, registry: &str, repository: &str) -> Option
     matching.max_by_key(|(rank, _)| *rank).map(|((length, ..), entry)| (length, entry))
 }
 
-/// Returns the login for `name` in a configuration that has at most one entry or credential helper.
+/// Returns the login for the container registry `name` from the Docker configuration `config`, or `None` if it has
+/// none. `config` must contain at most one stored login or credential helper.
 fn decode(config: &Value, name: &str) -> Result<Option<RegistryLogin>, String> {
     let (username, password) = match docker_credential::get_credential_from_reader(config.to_string().as_bytes(), name)
     {

@@ -23,9 +23,9 @@ use crate::time::LogTime;
 type ListedWorkers<'a> = BTreeMap<&'a WorkerId, &'a WorkerPresence>;
 
 impl Entry<'_> {
-    /// Delays the cleaning of the workers that a reconnecting agent has added or changed, because they may represent a
-    /// resource that is still leased through a worker that it has omitted or changed. This must run while the state
-    /// still describes the agent's previous session.
+    /// Protects leased external resources, such as databases, when an agent reconnects with a different list of
+    /// workers. A new or changed worker may represent a resource that is still leased through one of the old workers,
+    /// so its cleaning is delayed. Call this while the state still describes the agent's previous session.
     pub(in crate::apply) fn hand_over_moved_resources(&mut self, open: &OpenSession) {
         if !self.has_feature_level(limits::SCHEDULERS_LEVEL) {
             return self.hand_over_identical_annotations(open);
@@ -61,8 +61,8 @@ impl Entry<'_> {
         self.store_moved_resources(&open.agent, moved);
     }
 
-    /// Ends the leases of the lease-only workers that a session omits, or that it turns into workers which run
-    /// commands.
+    /// Ends the lease of each lease-only worker (one that runs no commands) that its reconnecting agent no longer
+    /// lists, or now lists as a worker that runs commands.
     fn end_leases_of_dropped_workers(&mut self, open: &OpenSession, listed: &ListedWorkers<'_>) {
         let stays_lease_only = lacks_commands(&open.missing_capabilities);
         let is_dropped = |worker: &&Worker| !(stays_lease_only && listed.contains_key(&worker.id));
@@ -116,8 +116,9 @@ impl Entry<'_> {
         self.state.awaited_holder(&worker.id).into_iter().chain(current)
     }
 
-    /// Sets the time by which the holder of this worker's lease must have stopped, and reschedules the cleaning of the
-    /// workers that may have taken over the leased resource. Does nothing if that holder is not being waited for.
+    /// Updates the time by which the holder of lease `epoch` on worker `id` must have stopped using the leased external
+    /// resource. The agent may have moved that resource to other workers, whose cleaning waits for this holder and is
+    /// rescheduled. Does nothing if no such wait is recorded.
     pub(super) fn reschedule_moved_holder(&mut self, id: &WorkerId, epoch: Token, stops_by: LogTime) {
         let agent = self.agent_of(id);
         let is_awaited = |moved: &&MovedResources| moved.holders.get(&Some(epoch)).is_some_and(|at| *at > self.now());
@@ -129,8 +130,8 @@ impl Entry<'_> {
         successors.iter().for_each(|successor| self.reschedule_cleaning(successor));
     }
 
-    /// Stops offering the worker and delays its cleaning, if the resource that it represents may still be in use under
-    /// another worker's lease.
+    /// Withholds a worker from new leases and delays its cleaning, if the external resource that it represents (such as
+    /// a database) may still be in use under another worker's lease.
     pub(in crate::apply) fn await_moved_resources(&mut self, id: &WorkerId) {
         if self.state.moved_resources_deadline(id).is_some() {
             self.recheck_if_free(id);
@@ -138,8 +139,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Keeps a worker's cleaning delayed when another agent takes the worker over. The deadline for former lease
-    /// holders is copied from the old agent's record to the worker's own.
+    /// Keeps a worker's cleaning waiting for former lease holders when another agent takes the worker over. The time by
+    /// which they must have stopped is copied from the old agent's record to the worker's own.
     pub(in crate::apply) fn keep_wait_through_takeover(&mut self, id: &WorkerId) {
         if let Some(stops_by) = self.state.moved_resources_deadline(id) {
             self.await_holder(id, FormerHolder { epoch: None, stops_by });
@@ -147,8 +148,8 @@ impl Entry<'_> {
         self.stop_awaiting_moved_resources(id);
     }
 
-    /// Stops delaying this worker's cleaning for the holders that may have leased its resource through another of the
-    /// agent's workers.
+    /// Removes a worker from its agent's list of workers that may have received an external resource leased under
+    /// another worker's name. The worker's cleaning then no longer waits for the holders of those leases.
     pub(super) fn stop_awaiting_moved_resources(&mut self, id: &WorkerId) {
         let agent = self.agent_of(id);
         if let Some(moved) = self.state.moved_resources.edit(&agent) {

@@ -78,8 +78,9 @@ impl Entry<'_> {
         agents.iter().for_each(|agent| self.wake_host_keeping_results(agent));
     }
 
-    /// Returns a later time for removing a retired worker if it is on a managed host. Without its row, nobody could get
-    /// access to its jobs' results.
+    /// Returns the time to which the deletion of a retired worker's record is postponed, or `None` if it is not
+    /// postponed. The record is kept while the worker's autoscaled host exists, because users need it to access their
+    /// jobs' results.
     pub(in crate::apply) fn postponed_removal(&self, worker: &WorkerId) -> Option<LogTime> {
         self.state.host_of_agent(&self.state.workers.get(worker)?.agent)?;
         self.has_feature_level(limits::HOST_STATUS_LEVEL).then(|| self.now() + REMOVAL_POSTPONEMENT)

@@ -23,7 +23,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Completes the start of a managed host if this is the first of its workers to pass its checks.
+    /// Records that an autoscaled host has started successfully, if `worker` is the first of its workers to pass the
+    /// health checks.
     pub(in crate::apply) fn complete_host_start(&mut self, worker: &WorkerId) {
         // This runs for every return, and most clusters have no managed hosts.
         if self.state.host_statuses.len() == 0 {
