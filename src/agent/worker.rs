@@ -65,7 +65,8 @@ pub struct WorkerStatus {
     pub postponed: bool,
     /// The active lease, whose holder may run commands.
     pub lease: Option<AssignedLease>,
-    /// The most recently opened lease. Its holder may still read its job's output.
+    /// The most recent lease that was active on this worker. Its holder may read the job's output even after the lease
+    /// has ended.
     pub last: Option<AssignedLease>,
 }
 
@@ -128,7 +129,8 @@ enum WorkerMessage {
 }
 
 impl Workers {
-    /// Starts a task for each worker, given its local name and record. Must be called within a tokio runtime.
+    /// Starts a task for each worker, given its name without the pool prefix and its saved state. Must be called within
+    /// a tokio runtime.
     pub fn start(workers: Vec<(String, WorkerRecord)>, context: Arc<AgentContext>) -> Arc<Workers> {
         let handles = workers.into_iter().map(|(local, record)| {
             let name = format!("pools/{}/workers/{local}", record.pool);
@@ -173,7 +175,8 @@ impl Workers {
         self.handles().filter_map(progress_of).collect()
     }
 
-    /// Returns the names of the retired workers, which every heartbeat acknowledges.
+    /// Returns the names of the retired workers. The agent lists them in every heartbeat, to confirm that it knows of
+    /// their retirement.
     pub fn retired(&self) -> Vec<String> {
         self.handles()
             .filter(|handle| handle.status.borrow().facts.retired.is_some())
@@ -219,13 +222,14 @@ impl WorkerHandle {
         self.gate.lock().await
     }
 
-    /// Asks whether the lease's main job may start. If so, the job is recorded on disk first.
+    /// Asks the worker's state machine whether the lease's main job may start. If so, the job is recorded on disk
+    /// before this returns.
     pub async fn admit_job(&self, JobFact { epoch, boot_id, digest }: JobFact) -> JobVerdict {
         self.admit(Input::JobRequested { epoch, boot_id, digest }).await
     }
 
-    /// Asks whether additional commands with IDs may start under this lease. If so, their existence is recorded on disk
-    /// first.
+    /// Asks the worker's state machine whether a command other than the main job may start under the lease `epoch`. If
+    /// so, the fact that the lease has such commands is recorded on disk before this returns.
     pub async fn admit_execution(&self, epoch: u64, boot_id: String) -> JobVerdict {
         self.admit(Input::ExecutionRequested { epoch, boot_id }).await
     }

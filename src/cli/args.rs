@@ -208,7 +208,8 @@ pub(crate) struct Cli {
     sources: ConnectionSources,
 }
 
-/// Records which connection options were given as flags, because flags override variables when they select a cluster.
+/// Records which connection options were given as flags, because flags take precedence over environment variables in
+/// selecting the cluster.
 #[derive(Debug, Clone, Copy, Default)]
 struct ConnectionSources {
     has_cluster_flag: bool,

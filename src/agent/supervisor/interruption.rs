@@ -24,7 +24,7 @@ pub(super) fn mark_interrupted(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Returns `true` if the host interrupted the command.
+/// Returns `true` if the command was ended by a shutdown of its host or agent, rather than by the lease's holder.
 pub(super) fn was_interrupted(execution: &LeasePaths) -> bool {
     execution.records().join(INTERRUPTED_MARKER).exists()
 }

@@ -66,7 +66,8 @@ pub(super) fn decode_switches(segment: &[u8]) -> Vec<StreamSwitch> {
     pairs.iter().map(|pair| pair.map(u64::from_le_bytes)).collect()
 }
 
-/// Splits the next chunks of standard output and standard error into pieces, in the order in which they arrived.
+/// Splits `chunks` (one of standard output, one of standard error) into pieces, in the order in which the output
+/// arrived. `switches` lists the points at which the command changed from one stream to the other.
 ///
 /// The result ends where the next piece would be outside the chunks. It also ends at the last of `switches`, unless
 /// `has_last_switch` says that the command has made no later one.

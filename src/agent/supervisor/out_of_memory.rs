@@ -34,7 +34,7 @@ enum OomKillSource {
     KernelLog([Range<u32>; 2]),
 }
 
-/// The values of the kernel's counters. A counter that cannot be read is `None`.
+/// The kernel's out-of-memory counters at one moment. A counter that cannot be read is `None`.
 #[derive(Debug, Clone, Copy)]
 struct OomCounters {
     kills: Option<u64>,
@@ -72,7 +72,8 @@ pub(super) struct OomWatch {
 }
 
 impl OomWatch {
-    /// Starts counting out-of-memory kills for a command that is about to start. Its fresh root, if any, must be ready.
+    /// Starts counting out-of-memory kills for a command that is about to start. If the job has its own root file
+    /// system, that must be ready first.
     pub(super) fn start(spec: &ExecutionSpec) -> Self {
         let containment = &spec.containment;
         let limit = containment.memory.as_ref();
@@ -93,7 +94,8 @@ impl OomWatch {
         Self { before: source.counts(), source, limit_bytes }
     }
 
-    /// Returns the kills so far, or `None` if there were none or they cannot be attributed to the job.
+    /// Returns the job's out-of-memory kills since this watch started, or `None` if there were none or they cannot be
+    /// attributed to the job.
     pub(super) fn kills(&self) -> Option<OutOfMemory> {
         let now = self.source.counts();
         // The v1 cgroup does not exist before the worker's first job.

@@ -8,7 +8,8 @@ use std::path::Path;
 /// The files that mark a project as using pnpm.
 const PNPM_PROJECT_FILES: [&str; 2] = ["pnpm-lock.yaml", "pnpm-workspace.yaml"];
 
-/// Returns the variables that make uv and pnpm keep their caches in `home` and copy from there.
+/// Returns the environment variables that make uv and pnpm keep their package caches in `home`, and copy packages into
+/// the project instead of hard-linking them.
 ///
 /// `project` is the path on the host of the job's working directory, and `subdirectory` the one in which `command`
 /// starts.

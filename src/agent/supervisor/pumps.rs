@@ -35,8 +35,8 @@ pub(super) struct OutputPump {
 }
 
 impl OutputPump {
-    /// Creates the pumps for standard output and standard error of the command whose records are in `directory`. Each
-    /// stream keeps `max_bytes`.
+    /// Creates the two pumps that copy a command's standard output and standard error to files in `directory`. Up to
+    /// `max_bytes` of each stream are kept on disk.
     pub(super) fn pair(directory: &Path, max_bytes: u64) -> io::Result<(Self, Self)> {
         let segment = (max_bytes / super::limits::OUTPUT_SEGMENTS).max(1);
         let order = Rc::new(RefCell::new(OrderWriter::open(directory)?));
@@ -48,7 +48,8 @@ impl OutputPump {
         Ok((pump(Stream::Stdout)?, pump(Stream::Stderr)?))
     }
 
-    /// Returns the number of bytes that can be moved now, which is zero while a reader is behind.
+    /// Returns the number of bytes that can be copied from the job's pipe to disk now. It is zero if the pipe is
+    /// closed, or if storing more would drop output that a reader still needs.
     pub(super) fn available_capacity(&mut self) -> usize {
         if self.pipe.is_none() {
             return 0;
@@ -56,7 +57,7 @@ impl OutputPump {
         usize::try_from(self.spool.available_capacity()).unwrap_or(usize::MAX).min(limits::CHUNK_BYTES)
     }
 
-    /// Waits for data in the pipe and moves up to `max_bytes` bytes.
+    /// Waits for data in the job's output pipe, and copies up to `max_bytes` bytes of it to disk.
     pub(super) async fn transfer_when_ready(&mut self, max_bytes: usize) {
         let Some(pipe) = &self.pipe else { return };
         let _ = pipe.readable().await;
@@ -65,7 +66,8 @@ impl OutputPump {
         self.handle_read(read, &bytes);
     }
 
-    /// Moves the data that is in the pipe now. Stops after one pipe capacity, since other processes may keep writing.
+    /// Copies the data that is now in the job's output pipe to disk, without waiting for more. Stops once it has copied
+    /// as much as the pipe can hold, since other processes may keep writing.
     pub(super) fn drain(&mut self) {
         let mut bytes = vec![0; limits::CHUNK_BYTES];
         let mut moved = 0;

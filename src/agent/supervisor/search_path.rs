@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Removes the directories that a job with its own user cannot enter from a search path. Searching them would fail with
-/// a permission error, so a missing command would be reported as not executable.
+/// Returns the `PATH` value `path` without the directories that a job cannot enter when it runs as a separate user.
+/// Searching them would fail with a permission error, so a missing command would be reported as not executable.
 ///
 /// `mounted` lists the directories that are mounted into the job, whose parents' permissions do not matter.
 pub(crate) fn accessible_search_path(path: &str, mounted: &[PathBuf]) -> String {

@@ -45,7 +45,8 @@ use crate::{failpoint, sandbox};
 mod limits {
     use std::time::Duration;
 
-    /// The interval for checking for input without a notification, since the agent may die before it sends one.
+    /// How often the supervisor polls for new standard input for its job. The agent normally notifies it of new input,
+    /// but may die before doing so.
     pub(super) const INPUT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 }
 

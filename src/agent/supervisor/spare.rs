@@ -28,8 +28,8 @@ pub(super) fn reserve_output_space(stream: &Path) -> io::Result<()> {
     }
 }
 
-/// Turns the file that reserves disk space for a stream into its next `segment`, and opens it. Returns `None` if it was
-/// already used.
+/// Renames the preallocated spare file of an output stream to `segment`, the path of the stream's next file, and opens
+/// it for appending. Returns `None` if that fails, as it does when the spare file was already used.
 pub(super) fn take_reserved_output_file(stream: &Path, segment: &Path) -> Option<File> {
     fs::rename(reserved_output_path(stream), segment).ok()?;
     File::options().append(true).open(segment).ok()

@@ -47,8 +47,8 @@ const TERMINAL_OUTPUT_BYTES: u64 = 1 << 20;
 /// The size limit of a detached job's result files, as a multiple of the usual output limit. The results are stored as
 /// output and read later.
 const RESULT_FILES_LIMIT_FACTOR: u64 = 8;
-/// The extra space for a detached job's result files that overshoot their limit. Without it the writer would drop the
-/// start of the stream, and all would be lost.
+/// The number of bytes by which the output stream that stores a detached job's result files may exceed their size
+/// limit. Without this margin, a small overshoot would drop the start of the stream, and all files would be lost.
 const RESULT_FILES_MARGIN_BYTES: u64 = 2 << 20;
 
 /// A built-in task that the agent's helper runs instead of directly executing a command.
@@ -69,7 +69,7 @@ pub(crate) struct ExecutionSpec {
     /// The execution ID, or `None` for the lease's main command.
     #[serde(default)]
     pub(super) execution: Option<String>,
-    /// A digest of the request, kept for executions with an ID.
+    /// A digest of the request that started the command, used to recognize retries. It is kept for commands with an ID.
     #[serde(default)]
     pub(super) digest: String,
     pub(super) job: String,
@@ -109,7 +109,8 @@ impl ExecutionSpec {
         self.command.first().map_or("", String::as_str)
     }
 
-    /// Builds the spec of the process to start.
+    /// Builds the command line, environment and isolation settings with which the supervisor starts the command's
+    /// process.
     ///
     /// `lease` is the lease's directory, `has_cgroup` says whether to use the lease's cgroup, and `root` is the first
     /// process of its fresh root.
@@ -252,8 +253,8 @@ pub(super) fn build_execution_spec(
     })
 }
 
-/// Returns the standard environment variables of a user session. `tools` lists the directories that are mounted for the
-/// job.
+/// Returns the standard environment variables of a user session, such as `HOME` and `PATH`. `tools` lists the
+/// directories that are mounted into the job, which stay in `PATH` even if the job's user cannot enter their parents.
 fn standard_environment(
     worker_paths: &WorkerPaths,
     paths: &ShortPaths,

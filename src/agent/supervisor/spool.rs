@@ -42,7 +42,8 @@ pub(crate) struct SpoolWriter {
     end: u64,
     segment: u64,
     limit: u64,
-    /// Whether room has been made for the next segment. This stays true, since only this writer adds segments.
+    /// Whether enough old segment files have been deleted for the next one to fit within the size limit. This needs no
+    /// second check, since only this writer adds segments.
     has_room: bool,
     /// How long to wait for a reader to connect before dropping unread data.
     reader_timeout: Duration,
@@ -118,7 +119,8 @@ impl SpoolWriter {
         self.end += data.len() as u64;
     }
 
-    /// Writes the part of `data` that did not fit on the disk to the reserved spare space, if that is still unused.
+    /// Writes the part of `data` that did not fit on the disk to the stream's preallocated spare file, and returns that
+    /// file. Returns `None` if the spare file was already used or the write fails.
     fn write_to_reserved_space(&mut self, data: &[u8]) -> Option<File> {
         let on_disk = fs::metadata(segment_path(&self.stream, self.begin)).map_or(0, |segment| segment.len());
         let begin = (self.begin + on_disk).max(self.end);
@@ -137,7 +139,8 @@ impl SpoolWriter {
         open_segment(&self.stream, self.begin)
     }
 
-    /// Drops the oldest segments to make room for a new one. Returns `false` if a reader still needs them.
+    /// Deletes the stream's oldest segment files, so that a new one fits within the size limit. Returns `false` if a
+    /// reader still needs them.
     fn drop_oldest_segments(&mut self) -> io::Result<bool> {
         let segments = segment_offsets(&self.stream)?;
         let keep = (self.limit / self.segment).max(1);
@@ -157,8 +160,9 @@ impl SpoolWriter {
         Ok(true)
     }
 
-    /// Returns `true` if the oldest segment should be kept for a reader that may still connect: no reader is using the
-    /// `later_segments` segments, and the timeout has not passed.
+    /// Returns `true` if the stream's oldest segment file should be kept because a reader may still connect. The wait
+    /// ends after `reader_timeout`, or when a reader is using one of the newer segments, whose offsets are
+    /// `later_segments`.
     fn should_wait_for_reader(&mut self, later_segments: &[u64]) -> bool {
         let followed = |begin: &u64| matches!(lock_segment_if_unused(&segment_path(&self.stream, *begin)), Ok(None));
         if later_segments.iter().any(followed) {
@@ -169,7 +173,8 @@ impl SpoolWriter {
     }
 }
 
-/// Adds a segment at the end of a stream that has no other writer. Returns the number of bytes written.
+/// Writes `data` as a new segment file at `end`, the stream's current end offset. The stream must have no other writer.
+/// Returns the number of bytes written.
 pub(super) fn append_segment(stream: &Path, end: u64, data: &[u8]) -> usize {
     if data.is_empty() {
         return 0;

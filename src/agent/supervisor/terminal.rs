@@ -39,8 +39,8 @@ pub struct TerminalSize {
     pub columns: u16,
 }
 
-/// Creates a terminal, and returns the command's ends and the supervisor's. All its output appears as standard output.
-/// `root` is the init process of the command's fresh root file system, if any.
+/// Creates a pseudo-terminal, and returns the file descriptors for the command and those for the supervisor. All its
+/// output appears as standard output. If the job has its own root file system, `root` is the init process in it.
 pub(super) fn open_pseudo_terminal(size: TerminalSize, root: Option<Id>) -> io::Result<(JobPipes, JobPipes)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = root.map_or_else(|| Ok(rustix::pty::openpt(flags)?), LeaseRootFs::open_terminal)?;
@@ -74,8 +74,8 @@ pub(super) fn fallback_term(name: &str, home: &Path, root: Option<&RootSpec>) ->
     fallback_term_in(name, &TERMINFO_DIRECTORIES.map(PathBuf::from), exists)
 }
 
-/// Returns `true` if a layer of a fresh root has a file at `path`. The layer's symlinks cannot lead out of it, so they
-/// reveal nothing about the host's files.
+/// Returns `true` if `path` exists in `layer`, one of the directories that are stacked to form a job's root file
+/// system. Symlinks cannot lead out of the layer, so they reveal nothing about the host's files.
 fn exists_in_layer(layer: &Path, path: &Path) -> bool {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;

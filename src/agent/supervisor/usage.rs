@@ -49,8 +49,8 @@ impl Usage {
         }
     }
 
-    /// Includes the CPU times in the exit records of the job's commands. If the job has a cgroup, each of them covers
-    /// the whole job up to that moment. Otherwise each covers one command.
+    /// Raises the job's CPU time to the total of `cpu_times`, which were recorded when its commands exited. With a
+    /// cgroup, each value covers the whole job so far, so the total is the largest one. Otherwise it is their sum.
     pub(super) fn include_exits(&mut self, cpu_times: impl Iterator<Item = Duration>, has_cgroup: bool) {
         let total = if has_cgroup { cpu_times.max() } else { cpu_times.reduce(Duration::saturating_add) };
         self.cpu_time = self.cpu_time.max(total);
@@ -68,7 +68,7 @@ pub(super) struct UsageMeter {
     lease: Option<File>,
     /// The job's cgroup. Without one, the descendants of this process are measured.
     group: Option<Cgroup>,
-    /// The job's fresh root, which shares the job's cgroup and may still be starting.
+    /// The job's own root file system, if it has one. Its processes share the job's cgroup and may still be starting.
     root: Option<Box<LeaseRootFs>>,
     peak_memory_bytes: u64,
 }
@@ -85,7 +85,8 @@ impl UsageMeter {
         }
     }
 
-    /// Returns the CPU time so far, or `None` if it cannot be read or the job never got its fresh root.
+    /// Returns the CPU time that the job has used so far. Returns `None` if it cannot be read, or if the job needs its
+    /// own root file system and that never started.
     pub(super) fn cpu_time(&self) -> Option<Duration> {
         let before_job = self.root.as_ref().map_or(Some(Duration::ZERO), |root| root.start_cpu_time())?;
         match &self.group {

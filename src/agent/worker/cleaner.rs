@@ -41,8 +41,8 @@ pub trait Cleaner: Send + Sync + 'static {
     /// Called when the registry has accepted a run's receipt, which means that the worker was clean and healthy.
     fn accepted(&self, _worker: &str, _run: u64, _receipt: &v1::CleaningReceipt) {}
 
-    /// Called when the worker is seen available or leased with this fencing token. That implies that the registry
-    /// accepted the previous cleaning receipt, even if no response said so.
+    /// Called when the agent learns that the worker was available or leased with this fencing token. The registry must
+    /// then have accepted the worker's previous cleaning report, even if its response never arrived.
     fn passed(&self, _worker: &str, _token: u64) {}
 
     /// Called when the worker has been retired and will never be leased again.
@@ -53,13 +53,14 @@ pub trait Cleaner: Send + Sync + 'static {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns the manager of this host's fresh roots, or `None` if this cleaner has none.
+    /// Returns the manager of the templates from which jobs' root file systems are created, or `None` if this cleaner
+    /// has none.
     fn templates(&self) -> Option<Arc<TemplateManager>> {
         None
     }
 
-    /// Returns the workers whose last cleaning receipt describes a different root file system template than the host
-    /// now has, or whose root for the next job is broken.
+    /// Returns the workers whose root file system for the next job is broken or outdated. It is outdated if the host's
+    /// template for it has changed since the worker's last cleaning report.
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
@@ -80,8 +81,8 @@ pub(crate) struct HostCleaner {
     deletion_wakeup: Arc<Notify>,
     caches: Arc<CacheTrimmer>,
     templates: Arc<TemplateManager>,
-    /// The highest fencing token at which each worker was seen available or leased. It shows which cleaning receipts
-    /// the registry has accepted.
+    /// The highest fencing token with which each worker is known to have been available or leased. A worker only
+    /// reaches those states after the registry has accepted its preceding cleaning report.
     passed: Mutex<HashMap<String, u64>>,
 }
 
@@ -231,7 +232,8 @@ fn oom_kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
     receipt.measures.as_ref().map(to_kills).unwrap_or_default()
 }
 
-/// Returns `true` if every step succeeded and no job has declared the worker unfit.
+/// Returns `true` if the receipt shows that every cleaning step succeeded, and that no job has declared the worker
+/// unfit for use.
 fn reports_clean_worker(receipt: &v1::CleaningReceipt) -> bool {
     receipt.declared == 0 && receipt.steps.iter().all(|step| step.outcome() == v1::step_result::Outcome::Done)
 }

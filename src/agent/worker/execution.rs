@@ -79,7 +79,8 @@ mod limits {
     pub(super) const MAX_COMMAND_BYTES: usize = 1 << 20;
     /// The maximum length of a path in bytes, which is the kernel's limit.
     pub(super) const MAX_PATH_BYTES: usize = 4096;
-    /// The maximum length of a registry's user name or password. Some clouds use tokens of several kilobytes.
+    /// The maximum length of the user name or password for a container image registry. Some clouds use tokens of
+    /// several kilobytes.
     pub(super) const MAX_LOGIN_BYTES: usize = 16 << 10;
     /// The maximum size of one chunk of input, in bytes.
     pub(super) const MAX_INPUT_BYTES: usize = 1 << 20;
@@ -137,7 +138,7 @@ impl Executions {
         Ok(roots.lease(epoch).execution(id))
     }
 
-    /// Authorizes the caller, and makes one attempt to write its input.
+    /// Authorizes the caller, and makes one attempt to write the request's data to the command's standard input.
     #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "WriteInput", worker, job))]
     async fn offer_input(&self, request: &Arc<WriteInputRequest>) -> Result<InputWriteResult, Status> {
         let execution_ref = check::validate_input(request)?;
@@ -147,8 +148,8 @@ impl Executions {
         written.ok_or_else(|| not_found_error(execution_ref.proof))
     }
 
-    /// Recovers after an agent restart: ends the commands of callers with temporary access (visitors), which nobody
-    /// monitors any more, and resumes renewing the leases of detached jobs.
+    /// Recovers after an agent restart. Kills the commands that were started by callers other than the lease's holder,
+    /// because nothing monitors their temporary access any more. Also resumes renewing the leases of detached jobs.
     pub(crate) async fn resume(&self) {
         for handle in self.workers.handles() {
             // If the worker's directory cannot be read, there is nothing to resume. Its next cleaning run reports the
@@ -343,7 +344,8 @@ impl ExecutionService for Executions {
     }
 }
 
-/// Adds the worker and the job to the current request's span. Does nothing for a command that the agent starts itself.
+/// Adds the worker and the job to the current request's tracing span. Does nothing outside a request, as when the agent
+/// starts a command itself.
 fn record_job_in_span(worker: &str, job: &str) {
     let span = tracing::Span::current();
     if span.metadata().is_some_and(|metadata| metadata.name() == "request") {

@@ -73,7 +73,7 @@ pub struct Link {
     reports: reports::ReportStreams,
     /// The URL of the replica that most recently failed to respond to a call.
     unresponsive: watch::Sender<String>,
-    /// The time by which timeouts are extended because the fleet is large.
+    /// The extra time that is added to timeouts and retry delays in a cluster with many agents.
     allowance: Mutex<Duration>,
 }
 
@@ -110,13 +110,15 @@ impl Link {
         self.client.endpoints().extend_probe_grace(allowance);
     }
 
-    /// Returns the backoff after a failed call or watch. In a large fleet, it spreads the reconnections over seconds.
+    /// Returns the retry delays to use after a failed call or stream. They are longer in a cluster with many agents, so
+    /// that reconnections are spread over seconds.
     pub fn backoff(&self) -> Backoff {
         let allowance = *self.allowance.lock();
         Backoff::new(limits::MIN_RETRY_DELAY + allowance / 2, limits::MAX_RETRY_DELAY + allowance)
     }
 
-    /// Returns how long a stream of assignments may be silent after `message`, or before its first message.
+    /// Returns how long to wait for the next message on the stream that assigns work to this agent, before giving up on
+    /// the stream. `message` is the latest one, or `None` if there has been none.
     pub fn silence_timeout(&self, message: Option<&v1::WatchAssignmentsResponse>) -> Duration {
         let announced = message.and_then(|message| duration(message.progress_interval.as_ref()));
         let interval = announced.unwrap_or(limits::DEFAULT_PROGRESS_INTERVAL).min(limits::MAX_PROGRESS_INTERVAL);
@@ -204,9 +206,9 @@ impl Link {
         .await
     }
 
-    /// Periodically tries to switch the agent's calls back to the replica that it used before a failover. Returns once
-    /// that succeeds, so that the caller can move its stream of assignments there from `url`. Never returns if `url` is
-    /// already that replica.
+    /// Periodically tries to switch the agent's calls back to the replica that it used before a failover, and completes
+    /// once that succeeds. The caller should then reopen the stream that it has to `url`. Never completes if `url` is
+    /// already the original replica.
     pub async fn wait_until_returned_home(&self, url: &str) {
         loop {
             tokio::time::sleep(rand::random_range(limits::RETURN_HOME_DELAY)).await;

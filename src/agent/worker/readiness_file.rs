@@ -13,7 +13,7 @@ const FILE_NAME: &str = "readiness";
 const READY: &str = "ok";
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Removes the file, so that the next result that [`read`] returns is a current one.
+/// Removes the agent's readiness file, so that the agent writes it again and [`read`] cannot return an outdated result.
 ///
 /// # Errors
 ///
@@ -25,7 +25,8 @@ pub fn request_update(state_dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the last published result, or `None` if there is none yet.
+/// Reads the latest result of the agent's readiness check from its state directory. Returns `None` if there is none
+/// yet.
 pub fn read(state_dir: &Path) -> Option<Result<(), String>> {
     let text = std::fs::read_to_string(state_dir.join(FILE_NAME)).ok()?;
     // The newline is written last, so a file without it is incomplete.
@@ -33,7 +34,7 @@ pub fn read(state_dir: &Path) -> Option<Result<(), String>> {
     Some(if line == READY { Ok(()) } else { Err(line.to_owned()) })
 }
 
-/// Keeps the file up to date with the result of `check` until `stop` is cancelled.
+/// Runs the readiness `check` periodically and keeps its result in a file in `state_dir`, until `stop` is cancelled.
 pub(crate) async fn publish(state_dir: PathBuf, check: impl Fn() -> Result<(), String>, stop: CancellationToken) {
     let path = state_dir.join(FILE_NAME);
     let mut published = None;

@@ -294,7 +294,8 @@ impl SessionManager {
         }
     }
 
-    /// Saves the machine name that the registry has accepted.
+    /// Saves the name by which the registry knows this machine in the state directory, together with that directory's
+    /// location.
     ///
     /// If this fails, a copied state directory can still be told apart from the original. But a moved one must wait for
     /// its old session to time out at every start.
@@ -467,7 +468,8 @@ impl SessionManager {
         }
     }
 
-    /// Watches the session's assignments until the session ends, switching replicas as needed.
+    /// Receives the work that the registry assigns to this agent's workers until the session ends. Switches to another
+    /// replica if the current one fails or lags.
     async fn watch(&self, opened: &OpenSession, lag: &Mutex<WatchLag>) -> SessionEnd {
         let link = &self.workers.context().link;
         let mut backoff = link.backoff();

@@ -28,7 +28,8 @@ pub(super) struct CleaningSlot {
 }
 
 impl CleaningSlots {
-    /// Creates `limit` slots for workers in these pools, which may be listed more than once.
+    /// Creates a limiter that allows `limit` concurrent cleaning runs. `pools` lists the pools of the agent's workers,
+    /// and may contain duplicates.
     pub fn new<'a>(limit: usize, pools: impl IntoIterator<Item = &'a str>) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         let pools: BTreeSet<&str> = pools.into_iter().collect();
@@ -38,7 +39,8 @@ impl CleaningSlots {
         Self { shared: semaphore(limit), per_pool, idle_check: semaphore(1) }
     }
 
-    /// Waits until a worker in `pool` may be cleaned.
+    /// Waits until the concurrency limits allow a worker in `pool` to be cleaned. A health check of an idle worker
+    /// (`is_idle_check`) may also use an extra slot that is reserved for such checks.
     pub(super) async fn acquire(&self, pool: &str, is_idle_check: bool) -> CleaningSlot {
         let ordinary = async {
             let pool = match self.per_pool.get(pool) {

@@ -121,8 +121,8 @@ impl WorkerStateMachine {
         matches!(self.run_state, CleaningRunState::Delayed { until, .. } if until > now + MAX_AWAITED_DELAY_MS)
     }
 
-    /// Returns the cleaning run and phase that heartbeats must report, or `None` if the registry already knows the
-    /// phase.
+    /// Returns the fencing token and phase (queued or started) of the worker's cleaning run, for the next heartbeat.
+    /// Returns `None` if no run is in either phase, or the registry already knows the phase.
     pub fn progress(&self) -> Option<(u64, RunPhase)> {
         let DesiredState::Run { cleaning_run, .. } = &self.desired else { return None };
         let phase = match self.run_state {
@@ -135,7 +135,8 @@ impl WorkerStateMachine {
         (phase > cleaning_run.reported).then_some((cleaning_run.run, phase))
     }
 
-    /// Returns `true` if the assigned cleaning run's progress cannot wait for the next regular heartbeat.
+    /// Returns `true` if the assigned cleaning plan asks the agent to report progress immediately, instead of with the
+    /// next regular heartbeat.
     pub(crate) fn is_progress_urgent(&self) -> bool {
         matches!(&self.desired, DesiredState::Run { cleaning_run, .. } if cleaning_run.plan.report_progress_at_once)
     }
@@ -177,13 +178,15 @@ impl WorkerStateMachine {
         actions
     }
 
-    /// Returns `true` if an assignment from this agent session and log revision is recent enough to act on.
+    /// Returns `true` if an assignment belongs to the agent's current session, and its log `revision` is not from
+    /// before that session was opened.
     fn is_current_assignment(&self, session: u64, revision: u64) -> bool {
         self.session.is_some_and(|(current, opened_at)| session == current && revision >= opened_at)
     }
 
-    /// Switches to a new session with the registry. Opening it made the registry replace every unfinished cleaning run,
-    /// so a run from an earlier session is dropped. A lease is unaffected, because it does not belong to a session.
+    /// Switches to a new session with the registry, and drops any cleaning run that was assigned in an earlier one. The
+    /// registry replaces all unfinished runs when a session opens. A lease is unaffected, because it does not belong to
+    /// a session.
     fn on_session_opened(&mut self, session: u64, revision: u64) {
         if self.session.is_some_and(|(current, _)| current >= session) {
             return;
@@ -222,8 +225,8 @@ impl WorkerStateMachine {
         }
     }
 
-    /// Records which phase of the cleaning run the registry has learned of. The phase never moves backwards, even if a
-    /// replica lags.
+    /// Records that the registry knows the cleaning run to have reached the phase `reported`, so that heartbeats stop
+    /// repeating it. An earlier phase, as a lagging replica may send, is ignored.
     fn record_reported_phase(&mut self, reported: RunPhase) {
         if let DesiredState::Run { cleaning_run, .. } = &mut self.desired {
             cleaning_run.reported = cleaning_run.reported.max(reported);
@@ -307,8 +310,8 @@ impl WorkerStateMachine {
         }
     }
 
-    /// Handles a cleaning report that the registry refused as too early, by scheduling the run again after `remaining`.
-    /// Resending the receipt is not enough, because the former lease holder may use the worker until then.
+    /// Schedules the worker to be cleaned again after `remaining`, because the registry refused its cleaning report as
+    /// too early. Resending the report is not enough, because the former lease holder may use the worker until then.
     fn on_report_too_early(&mut self, now: Millis, run_token: u64, remaining: Millis, actions: &mut Vec<Action>) {
         if self.run_state == (CleaningRunState::Reporting { run: run_token }) {
             let until = now + remaining.max(MIN_REPEAT_DELAY_MS);

@@ -225,8 +225,8 @@ impl StateFolder {
         Ok(certificate.pem)
     }
 
-    /// Increments the incarnation number, by which the registry tells this agent's newer sessions from older ones,
-    /// syncs it to disk and returns it. The same value is never returned twice.
+    /// Increments the agent's incarnation number, syncs it to disk and returns it. The registry uses this counter to
+    /// tell the agent's newer sessions from older ones. The same value is never returned twice.
     ///
     /// The result is above `floor`, which lets a directory restored from a backup catch up with the registry.
     ///

@@ -104,7 +104,8 @@ fn query_cluster(query: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Er
     names.into_iter().flatten().collect()
 }
 
-/// Builds a command line that keeps only the connection flags from `argv`. Bash passes `=` and `:` as separate words.
+/// Builds a `remuda` command line with only the connection flags from `argv`, such as `--endpoints`. Rejoins the
+/// arguments that Bash's completion has split at `=` and `:`.
 fn connection_args(argv: impl Iterator<Item = String>) -> Vec<OsString> {
     let line = argv.collect::<Vec<_>>().join(" ").replace(" = ", " ").replace('=', " ").replace(" : ", ":");
     let argv: Vec<&str> = line.split(' ').collect();

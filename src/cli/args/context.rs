@@ -84,8 +84,8 @@ impl Context {
         }
     }
 
-    /// Sets a child process's environment so that it connects to the same cluster as this process. Does nothing unless
-    /// a saved login is selected, or was overridden by flags.
+    /// Sets a child process's environment so that it connects to the same cluster as this process. Does nothing if
+    /// neither `--cluster` nor `REMUDA_CLUSTER` names a saved login.
     pub(crate) fn pass_cluster_to(&self, child: &mut std::process::Command) {
         if let Ok(Some(selected)) = &self.login {
             child.env(Login::VARIABLE, &selected.name);
@@ -179,7 +179,8 @@ impl Context {
         Ok(builder.token(token))
     }
 
-    /// Reads standard input on behalf of `flag`, whose value is `-`, and caches the text.
+    /// Reads and caches standard input, for a `--ca` or `--token-file` whose value is `-`. `flag` names that option in
+    /// error messages.
     fn stdin_text(&self, flag: &str, path: &Path) -> Result<&str, Failure> {
         if [&self.ca, &self.token_file].iter().all(|path| path.as_deref().is_some_and(files::is_stream)) {
             return Err(Failure::usage("only one of --ca and --token-file can be standard input"));

@@ -31,7 +31,8 @@ const GLOBAL_OPTIONS_NOTE: &str = "For --cluster, --endpoints, --ca, --token-fil
 /// The description of a command that a client-only build lacks.
 const OMITTED_COMMAND_NOTE: &str = "Not included in this client-only build";
 
-/// Adapts the help and usage text of `command` to the command-line arguments in `argv`.
+/// Prepares the help and usage text that the command line `argv` may print. Hides the global options if `argv` names a
+/// subcommand, and groups the commands and reflows the text if it asks for help.
 pub(super) fn adapt_help_to_args(command: Command, argv: &[OsString]) -> Command {
     let own_args = || argv.iter().skip(1).take_while(|word| *word != "--");
     let is_subcommand = own_args().any(|word| command.find_subcommand(word).is_some());

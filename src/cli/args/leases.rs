@@ -37,7 +37,7 @@ pub(crate) struct GitArgs {
 
 impl GitArgs {
     /// Returns `true` if the project's git repository should be uploaded. Fails if `--git` was given without a project
-    /// directory, unless `REMUDA_GIT` is set, which applies to every command.
+    /// `directory`. That is not an error while `REMUDA_GIT` is set, because the variable applies to every command.
     pub(crate) fn is_wanted(&self, directory: Option<&Path>) -> Result<bool, Failure> {
         if self.git && directory.is_none() && std::env::var_os("REMUDA_GIT").is_none_or(|value| value.is_empty()) {
             return Err(Failure::usage("--git needs a project: add its directory, such as `.`, before the `--`"));

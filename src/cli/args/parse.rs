@@ -15,7 +15,7 @@ use crate::output::streams;
 
 /// The subcommands that exit with the status of the command they run.
 const STATUS_FORWARDING_COMMANDS: [&str; 3] = ["run", "exec", "shell"];
-/// The maximum number of arguments after `exec` that are tried as the start of its command when `--` is missing.
+/// How many arguments of `remuda exec` are searched for the start of the remote command when no `--` marks it.
 const MAX_ARGS_BEFORE_COMMAND: usize = 16;
 
 /// Parses the command line. Returns an exit status instead if nothing is left to do, such as after printing help or an

@@ -131,7 +131,8 @@ pub(crate) fn pattern_matches(pattern: &str, pool: &str) -> bool {
     pattern.strip_suffix('*').map_or(pattern == pool, |start| pool.starts_with(start))
 }
 
-/// Creates an account, and prints its secret or writes it to `file`. With a `template`, the secret is an invite.
+/// Creates an account, and prints its access token or writes it to `file`. With a `template`, the token is wrapped in
+/// an invite, which also has the cluster's endpoints and CA.
 async fn create_and_print(
     client: &Client,
     request: CreateAccountRequest,
@@ -167,7 +168,8 @@ async fn create_and_print(
     output::print_value(format, &json!({"name": name, kind: secret}), None)
 }
 
-/// Returns the invite for a token, or the bare token if there is no `template`.
+/// Formats an access token for the user. With a `template`, the result is an invite, which also has the cluster's
+/// endpoints and CA.
 fn format_secret(token: &AccessToken, template: Option<&InviteTemplate>) -> String {
     template.map_or_else(|| token.text(), |template| template.encode(token))
 }

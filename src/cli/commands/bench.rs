@@ -155,8 +155,8 @@ fn build_fleet_config(args: &BenchArgs) -> Result<FleetConfig, Failure> {
     Ok(FleetConfig { client, pool, workers, agents, connections: agents, hosts, clean_time, streamed, run })
 }
 
-/// Raises this process's limit on open files, and returns how many connections the simulated agents may open. Each
-/// agent gets its own if the limit leaves enough room after the connections of the `clients`.
+/// Raises this process's limit on open files, and returns how many connections the simulated agents may open: one each,
+/// if the limit allows. `clients` is the number of connections to leave for the benchmark's clients.
 fn agent_connection_count(agents: usize, clients: usize) -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let limit = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_or(current, |()| maximum);
@@ -169,7 +169,8 @@ fn agent_connection_count(agents: usize, clients: usize) -> usize {
     agents.min(room)
 }
 
-/// Returns the number of distinct `host` labels: `wanted`, unless the cluster allows fewer label sets in a pool.
+/// Returns how many distinct `host` labels to give the simulated agents. This is `wanted`, capped at the cluster's
+/// limit on distinct label sets in a pool.
 async fn host_label_count(client: &Client, wanted: usize) -> Result<usize, Failure> {
     if wanted <= class_limit(1) {
         return Ok(wanted);

@@ -290,8 +290,8 @@ async fn wait_for_replica(client: &Client, replicas: u16, deadline: Instant) -> 
     Ok(())
 }
 
-/// Creates the pool and returns its settings for the jobs' root file systems. A pool from an earlier start keeps its
-/// settings unless `--root` was given.
+/// Creates the development cluster's pool, and returns its settings for the jobs' root file systems. If the pool exists
+/// from an earlier start, `root` is applied only if the user gave `--root` (`root_was_requested`).
 async fn create_pool(
     client: &Client,
     root: FreshRootChoice,

@@ -149,13 +149,14 @@ pub(crate) fn describe_out_of_memory(oom: &OutOfMemory) -> String {
     format!("out of memory: the kernel killed {processes} of the job. {cause}")
 }
 
-/// Returns how many of `jobs`, which share a name, to describe in detail: all that are waiting or running, or one if
-/// all have finished.
+/// Returns how many of several jobs with the same name to describe in detail. This is the number that are waiting or
+/// running, or 1 if all have finished.
 fn count_detailed_jobs(jobs: &[JobEntry]) -> usize {
     jobs.iter().filter(|job| job.is_live()).count().max(1)
 }
 
-/// Describes every waiting or running job in `jobs`, or else the latest one, and lists earlier jobs with the same name.
+/// Formats a report on `jobs`, which share a name. Waiting and running jobs are described in detail, or the latest job
+/// if all have finished. Earlier jobs follow in a table.
 async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
     let (shown_jobs, earlier) = jobs.split_at(count_detailed_jobs(jobs));
     let mut parts = Vec::new();
@@ -258,8 +259,8 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
     (sentence, details)
 }
 
-/// Lists a job's commands if this user holds its lease, and returns `None` otherwise. Access without the lease is
-/// audited, so it is not requested just for this listing.
+/// Lists a job's commands if this user holds its lease, and returns `None` otherwise. Other users would have to request
+/// temporary access, which is audited, so that is not done just for this listing.
 async fn list_commands_if_holder(client: &Client, job: &Job) -> Option<ListCommandsResponse> {
     let logs = client.logs(&keys::find_stored_lease(job)?).ok()?;
     tokio::time::timeout(DETAIL_LOOKUP_TIMEOUT, logs.commands()).await.ok()?.ok()

@@ -196,7 +196,8 @@ pub(crate) async fn check_pool_settings_supported(client: &Client, spec: &v1::Po
     }
 }
 
-/// Formats a pool as a file for `pool apply`, with the status of the pool and its `hosts` in comments.
+/// Formats a pool as a TOML file for `pool apply`. The pool's status and the lines in `hosts`, which describe its
+/// hosts, become comments. Settings with default values are included only if `all` is set.
 fn format_pool_file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
     let Some(pool) = pool else { return String::new() };
     let mut notes =

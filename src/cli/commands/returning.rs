@@ -36,8 +36,8 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
     }
 }
 
-/// Returns the worker and job names from the arguments if the worker has to be returned by job name. Returns `None` if
-/// either name is missing, or if a lease file was given or is stored for that job.
+/// Returns the worker and job names given to `remuda return`, if they are the only way to identify the lease. Returns
+/// `None` if either name is missing, or if a lease file was given or is stored for that job.
 fn job_without_lease_file(args: &ReturnArgs) -> Option<(&str, &str)> {
     let worker = args.held.worker.as_deref().or(args.named.named.as_deref())?;
     let job = args.job.as_deref().filter(|_| args.held.file.lease_file.is_none())?;
@@ -85,7 +85,7 @@ async fn return_from_lease_file(client: &Client, args: &ReturnArgs) -> Result<Be
 }
 
 /// Ends a lease that a running `remuda acquire -- CMD` holds. That process then stops CMD and tells the cluster that
-/// the work has stopped. Returns the resource name of the worker's return.
+/// the work has stopped. Returns the resource name of the record that tracks the worker's cleaning.
 async fn take_from_local_command(client: &Client, key: &LeaseKey, args: &ReturnArgs) -> Result<String, Failure> {
     match client.return_worker_by_job(&key.worker, &key.job, return_options(args).epoch(key.epoch)).await {
         Err(WorkerReturnError::Refused(error)) if is_unsupported(&error) => {}

@@ -8,7 +8,7 @@ use crate::args::{Context, ReturnGetArgs, ReturnsCommand};
 use crate::error::Failure;
 use crate::{names, output};
 
-/// The largest number of returns that a replica sends in one page.
+/// The largest number of records that a replica sends in one `ListReturns` response.
 const MAX_PAGE_SIZE: i32 = 1_000;
 
 pub(crate) async fn run_returns_command(context: &Context, command: ReturnsCommand) -> Result<(), Failure> {
@@ -35,7 +35,7 @@ pub(crate) async fn run_returns_command(context: &Context, command: ReturnsComma
     }
 }
 
-/// Fetches only as many pages as hold the `count` newest returns.
+/// Lists the `count` newest records of workers being given back and cleaned, fetching no more pages than that takes.
 async fn list_newest_returns(
     client: &Client,
     mut request: v1::ListReturnsRequest,

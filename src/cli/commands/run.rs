@@ -209,7 +209,8 @@ fn program_name(command: &[OsString]) -> &OsStr {
     command.first().map_or(OsStr::new(""), OsString::as_os_str)
 }
 
-/// Leases a worker whose agent responds. `wanted` must already have a job name.
+/// Leases a worker whose agent responds, according to the command-line options in `wanted`. The caller must already
+/// have set the job's name in them.
 async fn acquire_worker(
     client: &Client,
     wanted: &LeaseRequestArgs,

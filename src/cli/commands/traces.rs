@@ -115,8 +115,8 @@ impl Exporter {
         }
     }
 
-    /// Processes one cluster event, recording how long a job waited for its worker. Returns `Some` if the event ends
-    /// the cleaning after a job whose trace should be exported.
+    /// Processes one cluster event. If it says how long a job waited for its worker, remembers that time. Returns
+    /// `Some` if it says that a job's worker has finished cleaning, unless `--since` excludes that job.
     fn observe(&mut self, event: Event) -> Option<EndedReturn> {
         match event.kind.as_str() {
             "WAITER_ENDED" if event.epoch != 0 => {

@@ -94,7 +94,8 @@ async fn run_agent(args: AgentArgs) -> Result<(), Failure> {
     remuda_agent::run(config, shutdown).await.map_err(|e| Failure::other(format!("{e:#}")))
 }
 
-/// Reports the result of `--check`.
+/// Reports the result of validating a daemon's settings with `--check`. Prints a confirmation if they are valid, and
+/// returns a usage error otherwise.
 fn report_check(result: Result<(), impl std::fmt::Display>) -> Result<(), Failure> {
     result.map_err(|error| Failure::usage(format!("{error:#}")))?;
     crate::output::streams::print_note("the settings are valid");

@@ -36,8 +36,8 @@ pub(crate) fn state_directory(command: &Command) -> Option<PathBuf> {
     std::env::split_paths(&directories).find(|directory| directory.is_absolute())
 }
 
-/// Keeps extending the stop timeout once `shutdown` is cancelled. The daemon must limit its own shutdown, because the
-/// service manager then kills it only if its runtime stalls.
+/// Spawns a task that keeps asking systemd for more time to stop, once `shutdown` is cancelled. The daemon must enforce
+/// its own shutdown deadline, because systemd then kills it only if its async runtime stalls.
 pub(crate) fn extend_stop_timeout(shutdown: &CancellationToken) {
     let shutdown = shutdown.clone();
     tokio::spawn(async move {

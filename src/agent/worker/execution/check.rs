@@ -176,7 +176,7 @@ fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
     }
 }
 
-/// Validates a request to write input.
+/// Validates a request to write to a command's standard input, and returns the command that it refers to.
 pub(super) fn validate_input(request: &WriteInputRequest) -> Result<ExecutionRef<'_>, Status> {
     let mut violations = FieldViolations::new();
     if request.data.len() > limits::MAX_INPUT_BYTES {
@@ -197,8 +197,8 @@ pub(super) fn validate_signal(request: &SignalExecutionRequest) -> Result<Execut
     finish_validation(request.lease.as_ref(), request.execution.as_ref(), violations)
 }
 
-/// Validates the reference to the execution. Returns it if there are no violations, including those already in
-/// `violations`.
+/// Checks that a request identifies its command through exactly one of `lease` and `execution`, and returns that
+/// command. Fails if any field is invalid, including those that the caller has already put in `violations`.
 fn finish_validation<'a>(
     lease: Option<&'a LeaseProof>,
     execution: Option<&'a NamedExecution>,

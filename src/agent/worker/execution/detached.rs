@@ -104,9 +104,9 @@ impl Executions {
         }
     }
 
-    /// Waits until the agent has opened its first session, which tells the cluster which jobs were lost. Returning a
-    /// worker before that would record its job as failed instead of lost. Never completes if the agent is shutting
-    /// down, so that the next agent process returns the worker.
+    /// Waits until the agent has told the cluster which jobs were lost, which it does when it opens its first session.
+    /// Ending a lost job's lease earlier would record the job as failed. Never completes if the agent is shutting down,
+    /// so that the next agent process ends the lease.
     async fn wait_until_loss_is_reported(&self) {
         if self.closing.is_cancelled() {
             return std::future::pending().await;
@@ -116,8 +116,8 @@ impl Executions {
         drop(watched.wait_for(|revision| *revision > 0).await);
     }
 
-    /// Renews the lease until a renewal is refused. Returns `true` if the job was lost and the worker must still be
-    /// returned.
+    /// Keeps renewing a detached job's lease until the cluster refuses a renewal. Returns `true` if the reason is that
+    /// the job was lost, in which case the caller must still give the worker back to its pool.
     async fn renew(&self, proof: &LeaseProof) -> bool {
         let LeaseProof { worker, epoch, secret, .. } = proof.clone();
         let request =
@@ -133,8 +133,8 @@ impl Executions {
         }
     }
 
-    /// Ends the job's background processes, and runs a command as the job's user that copies the result files to its
-    /// output.
+    /// Ends a detached job's background processes, and saves the result files at `paths` for later download. The files
+    /// are stored as the output of an extra command that runs as the job's user.
     async fn collect_results(&self, lease: &LeasePaths, proof: &LeaseProof, paths: Vec<Vec<u8>>) {
         let execution = lease.execution(Some(RESULTS_EXECUTION_ID));
         if execution_state(&execution).await.is_ok_and(|state| state != ExecutionState::None) {

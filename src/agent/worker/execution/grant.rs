@@ -19,8 +19,8 @@ use crate::worker::{WorkerHandle, Workers};
 
 /// The maximum time to wait for the registry's stream of assignments to deliver a lease.
 const LEASE_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the worker's task may take to publish a lease after the stream of assignments has passed the log revision
-/// that granted it.
+/// How long to wait for a lease to appear in the worker's status, once the agent has received the registry's updates up
+/// to the log revision that granted it.
 const LEASE_PUBLISH_DELAY: Duration = Duration::from_millis(250);
 
 /// Limits concurrent lease lookups in the registry, because they are made on behalf of unauthenticated callers.
@@ -69,8 +69,8 @@ pub(super) async fn wait_for_lease(
     Err(look_up_lease(workers, proof).await)
 }
 
-/// Asks the registry about a lease epoch that the stream of assignments has not delivered, and returns the error for
-/// the caller.
+/// Asks the registry about a lease that a caller presents but the agent does not know. Returns a stale-lease error if
+/// it is not the worker's current lease, and a retryable error if it is or the lookup fails.
 ///
 /// The result is an error even if the registry confirms the lease, because only the watch delivers the data needed to
 /// serve it.

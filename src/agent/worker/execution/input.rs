@@ -14,8 +14,8 @@ use crate::supervisor::ExecutionState;
 
 /// How long a call waits for the job to accept input. This is well below the client's own timeout.
 pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The initial and maximum intervals between checks for buffer space. Backing off keeps a job that does not read cheap,
-/// and once it reads, the buffered input lasts until the next check.
+/// The initial interval between checks for space in a job's input buffer. The interval then grows, so that a job that
+/// does not read costs little. Once the job reads again, the buffered input lasts until the next check.
 pub(super) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -31,8 +31,8 @@ const MAX_CHUNK_BYTES: usize = 1 << 20;
 const MAX_OUTPUT_WAIT: Duration = Duration::from_secs(5);
 
 impl Executions {
-    /// Returns a job's paths, its record, and `true` if its list of commands is final. Unless the cluster has granted
-    /// the caller temporary access (`is_visitor`), checks that the caller holds the lease.
+    /// Returns a job's paths, its record, and `true` if no more commands can be added to the job. Checks that the
+    /// caller holds the lease, unless `is_visitor` says that the cluster has granted it temporary access.
     async fn look_up_job(
         &self,
         proof: &LeaseProof,
@@ -129,8 +129,8 @@ impl OutputService for Executions {
     }
 }
 
-/// Reads the next chunk of each stream, and interleaves them if `ordered` is set. If `is_last_command` is set, this is
-/// the job's final command, and reading it to the end marks the job as read.
+/// Reads a command's standard output and standard error from `offsets`, in order of arrival if `ordered` is set. For
+/// the job's final command (`is_last_command`), reaching the end also records that the job's output has been read.
 fn read_next_output(
     execution: &LeasePaths,
     offsets: [u64; 2],
@@ -161,8 +161,8 @@ fn read_next_output(
     Ok(response)
 }
 
-/// Records that a client has read all output of a job's last command. A client that follows a detached job may finish
-/// before the job is archived. The job then counts as read only if no further command or result files will follow.
+/// Tells the host's archive of finished jobs that a client has read all output of a job's last command. A detached job
+/// may not be archived yet. It then counts as read only if no further command or result files will follow.
 fn mark_read(execution: &LeasePaths) {
     let host = execution.roots().host();
     let is_final = DetachedJob::read(&execution.execution(None))

@@ -69,8 +69,8 @@ fn has_sent_all_output((stdout, stderr): &(Reader, Reader), exit: &Exit) -> bool
     stdout.offset() >= exit.stdout_bytes && stderr.offset() >= exit.stderr_bytes
 }
 
-/// Sends an empty chunk at the final offset of each stream whose tail was lost. Otherwise the client could not detect
-/// the gap.
+/// Tells the client if the last bytes of standard output or standard error were lost, by sending an empty chunk at that
+/// stream's final offset. Otherwise the client could not detect the gap.
 async fn report_truncated_stream_ends(
     (stdout, stderr): &(Reader, Reader),
     exit: &Exit,
@@ -89,7 +89,8 @@ async fn send_response_part(parts: &mpsc::Sender<Result<AttachExecutionResponse,
     let _ = parts.send(Ok(AttachExecutionResponse { part: Some(part) })).await;
 }
 
-/// Reads the next chunk of each stream, and hands the readers back.
+/// Reads the next chunks of standard output and standard error on a blocking thread. Returns the two readers along with
+/// the chunks.
 async fn read_next_chunks(
     (mut stdout, mut stderr): (Reader, Reader),
 ) -> Result<((Reader, Reader), Option<OutputChunk>, Option<OutputChunk>), Status> {

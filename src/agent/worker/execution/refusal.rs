@@ -58,7 +58,8 @@ pub(super) fn commands_disabled_error(worker: &str) -> Status {
     refusal_error(Code::FailedPrecondition, "COMMANDS_DISABLED", message, &[("worker", worker)])
 }
 
-/// Returns the error for a different command that was already started under the same lease and ID.
+/// Returns the error for a request to start a command when a different one was already started with the same lease and
+/// ID.
 pub(super) fn already_exists_error(proof: &LeaseProof, id: Option<&str>) -> Status {
     let message = match id {
         None => "another job was started under this lease; give further commands an id".to_owned(),
@@ -73,7 +74,8 @@ pub(super) fn not_found_error(proof: &LeaseProof) -> Status {
     refusal_error(Code::NotFound, "EXECUTION_NOT_FOUND", message, &[("worker", &proof.worker)])
 }
 
-/// Returns the error for a lease whose job the registry or the agent knows to be lost.
+/// Returns the error for a request under a lease whose job is known to have been lost, for example in a reboot of the
+/// host.
 pub(super) fn job_interrupted_error(proof: &LeaseProof) -> Status {
     let message = "the job of this lease was lost: return the worker";
     refusal_error(Code::FailedPrecondition, "INTERRUPTED", message, &[("worker", &proof.worker)])

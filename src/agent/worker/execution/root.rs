@@ -1,4 +1,4 @@
-//! Serves `PrepareRoot`, through which a lease's holder chooses the image or the network of its fresh root.
+//! Serves `PrepareRoot`, through which a lease's holder chooses its job's container image or network access.
 //!
 //! The first call starts a task, and each call waits briefly for that task and reports its progress. The task holds the
 //! worker's gate, so cleaning starts only after it has stopped, which it does as soon as the lease ends.
@@ -63,7 +63,8 @@ pub(super) fn requested_root(lease: &LeasePaths) -> Result<Option<RootSpec>, Sta
     requested::ready_root(lease).map(Some).ok_or_else(|| refuse(reasons::ROOT_NOT_READY, message))
 }
 
-/// Returns the lease's root settings if they allow this image.
+/// Checks that the pool lets a job choose its root file system and allows the container `image`, if one is given.
+/// Returns the pool's settings for root file systems.
 fn check_allowed<'a>(
     assigned: &'a AssignedLease,
     image: Option<&ImageName>,

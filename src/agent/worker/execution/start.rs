@@ -145,8 +145,8 @@ impl Executions {
     }
 }
 
-/// Returns the arguments for a request and the task of the helper program that handles them, such as a file copy, or
-/// `None` if the command is executed directly.
+/// Returns the command-line arguments for a request, and the built-in task that handles them, such as a file copy. The
+/// task is `None` for an ordinary command, which is executed directly.
 fn arguments_and_helper_task(request: &ExecuteRequest) -> (Vec<String>, Option<HelperWork>) {
     let texts = |arguments: &[Vec<u8>]| arguments.iter().map(|word| transfer::encode_argument(word)).collect();
     match request.copy.as_ref().and_then(|copy| copy.direction.as_ref()) {

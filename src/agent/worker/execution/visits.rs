@@ -72,8 +72,8 @@ pub struct Visit {
 }
 
 impl Visit {
-    /// Maps the command ID that a visiting caller chose to the command's ID under the lease. Fails if the caller's
-    /// access is read-only or no ID is given.
+    /// Returns the full ID of a command of a caller with temporary access to the job, by adding that caller's prefix to
+    /// `id`. Fails if the caller's access is read-only or no ID is given.
     pub(super) fn execution_id(&self, id: Option<&str>) -> Result<String, Status> {
         let message = if self.enters {
             "a caller that does not hold the lease can only use commands that have an id"

@@ -22,7 +22,7 @@ impl std::fmt::Debug for ReportStreams {
     }
 }
 
-/// Adapts cleaning reports to the client library's streamed calls.
+/// A marker type that tells the client library how to send many cleaning reports over one gRPC stream.
 struct CleaningReportCalls;
 
 impl Link {

@@ -78,8 +78,8 @@ fn advertised_address(route: &Route, port: u16) -> String {
     SocketAddr::new(route.source, port).to_string()
 }
 
-/// Returns the first route to a replica on whose source address a listener on `wildcard` accepts connections. A route
-/// over loopback is the last resort, because one of the replicas may run on this host.
+/// Finds a network route to one of `replicas`, using only the IP versions that a listener on `wildcard` accepts. A
+/// route over loopback is the last resort, because one of the replicas may run on this host.
 async fn find_route(wildcard: IpAddr, replicas: &[String]) -> io::Result<Route> {
     let mut loopback = None;
     let mut failure = io::Error::other("the replicas have no IPv4 address");

@@ -33,7 +33,8 @@ impl SessionStatus {
         matches!(self, Self::Open { .. })
     }
 
-    /// Checks that the agent serves at least one worker.
+    /// Checks that the agent has a session with the cluster, and at least one worker that is registered and not
+    /// retired.
     ///
     /// # Errors
     ///

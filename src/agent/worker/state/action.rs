@@ -71,8 +71,8 @@ pub enum Action {
 pub enum JobVerdict {
     /// The job has been recorded and may start.
     Admitted,
-    /// The same job was already admitted, during this boot or an earlier one. The caller must look for it and never
-    /// start it twice.
+    /// The same job was already allowed to start, possibly before a reboot. The caller must look for the existing job
+    /// and never start it twice.
     ///
     /// For a named execution, this means that some were admitted during this boot. The lease's directory shows whether
     /// this one was.

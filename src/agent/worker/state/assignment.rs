@@ -56,7 +56,7 @@ pub struct AssignedLease {
     pub folders: Vec<String>,
     /// The key of the caches that the job receives, or empty if it gets none.
     pub cache: String,
-    /// The pool's fresh root settings, if it uses fresh roots.
+    /// The pool's settings for giving each job a throwaway root file system, or `None` if it does not do that.
     pub root: Option<Box<v1::RootSettings>>,
     /// Whether the job is known to have been lost.
     pub interrupted: bool,
@@ -122,8 +122,8 @@ impl Assignment {
         Assignment { token: message.token, kind }
     }
 
-    /// Returns the highest fencing token at which the message shows the worker to have been available or leased. Those
-    /// states imply that the registry accepted the receipt of an earlier cleaning run.
+    /// Returns the highest fencing token with which the worker was available or leased, according to `message`. A
+    /// worker only reaches those states after the registry has accepted its preceding cleaning report.
     pub fn passed(message: &v1::Assignment) -> Option<u64> {
         use v1::worker::State;
         match message.state() {

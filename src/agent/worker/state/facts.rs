@@ -15,8 +15,9 @@ pub struct Facts {
     /// The record that additional commands with IDs were started under the lease `epoch`, if any were.
     #[serde(default)]
     pub executions: Option<ExecutionsFact>,
-    /// The reason why the worker was retired. The reason `LOST` is never stored. Of the stored reasons, only `DEPARTED`
-    /// allows the worker to be registered again, by the next agent process.
+    /// The reason code with which the worker was retired, if it was. `LOST` (the agent stopped responding) is never
+    /// stored. The next agent process may register the worker again only after `DEPARTED` (the agent retired it
+    /// itself).
     pub retired: Option<String>,
 }
 

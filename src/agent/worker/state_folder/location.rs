@@ -41,8 +41,8 @@ struct LocationRecord {
 }
 
 impl StateFolder {
-    /// Returns the machine name to use in sessions. It is `machine_id`, with a suffix if the state directory was copied
-    /// or moved.
+    /// Returns the name by which the agent identifies this machine to the registry. It is `machine_id`, with a suffix
+    /// if the state directory was copied or moved.
     pub fn machine(&self, machine_id: &str) -> Result<String, FolderError> {
         let place = self.location_hash()?;
         let path = self.location_record_path();
@@ -59,7 +59,8 @@ impl StateFolder {
         }
     }
 
-    /// Saves the machine name under which the registry has opened a session.
+    /// Saves the name by which the registry knows this machine, along with the state directory's location, so that a
+    /// later copy or move can be detected.
     pub fn save_machine(&self, machine: &str) -> Result<(), FolderError> {
         let path = self.location_record_path();
         let current =
@@ -75,8 +76,8 @@ impl StateFolder {
         self.path.join("place.json")
     }
 
-    /// Returns a hash of the directory's location. A copy differs in its path and inode on the same machine, or in the
-    /// hardware on another.
+    /// Returns a hash that changes if the state directory is copied or moved. It covers the directory's path, the inode
+    /// of its identity file, and the machine's hardware UUID or, failing that, its host name.
     fn location_hash(&self) -> Result<String, FolderError> {
         let path = fs::canonicalize(&self.path).map_err(|source| io_error(&self.path, source))?;
         let hardware = fs::read_to_string(HARDWARE_UUID_PATH);

@@ -55,7 +55,8 @@ impl InviteTemplate {
         Ok((client, Self::new(endpoints, &ca)?))
     }
 
-    /// Creates a template. Fails if its invites would be unusable.
+    /// Creates a template for invites to the cluster with these endpoints and CA certificates (PEM). Fails if a client
+    /// cannot be configured with them.
     pub(crate) fn new(mut endpoints: Vec<String>, ca: &str) -> Result<Self, Failure> {
         endpoints.retain(|endpoint| !endpoint.is_empty());
         let ca = only_certificates(ca);
@@ -68,7 +69,7 @@ impl InviteTemplate {
         invite::is_same_ca(invite.ca(), &self.ca)
     }
 
-    /// Returns a template for the same cluster at other endpoints.
+    /// Returns a copy of this invite template with different endpoints for the same cluster.
     pub(crate) fn at(&self, endpoints: Vec<String>) -> Self {
         Self { endpoints, ca: self.ca.clone() }
     }
@@ -97,12 +98,13 @@ fn choose_endpoints(own: &[String], replicas: Vec<String>) -> Vec<String> {
 /// The settings of the replica on this machine that are needed to create an invite.
 struct LocalReplica {
     data_dir: PathBuf,
-    /// The CA that signs the certificate which clients see, if the settings reveal it.
+    /// The path of the CA that signs the replica's certificate for clients. It is `None` if the settings name no CA, or
+    /// name a separate `tls.client_cert`, which another CA may have signed.
     ca: Option<PathBuf>,
 }
 
 impl LocalReplica {
-    /// Returns `None` if no replica is configured on this machine.
+    /// Reads the settings of the replica on this machine. Returns `None` if no replica is configured here.
     fn find() -> Result<Option<Self>, Failure> {
         let unreadable = |why: String| Failure::File(format!("cannot read {LOCAL_SETTINGS}: {why}"));
         let settings: toml::Table = match files::read(Path::new(LOCAL_SETTINGS)) {
@@ -139,7 +141,8 @@ fn is_access_denied(directory: &Path) -> bool {
     std::fs::read_dir(directory).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }
 
-/// Returns the local replica's CA if `client` is connected to that replica's admin socket.
+/// Reads the CA certificate of the replica on this machine. Fails unless `client` connects through that replica's admin
+/// socket.
 fn read_ca_of_socket(client: &Client) -> Result<String, Failure> {
     let local = LocalReplica::find().ok().flatten();
     let local = local.filter(|replica| client.endpoints().urls() == [replica.socket_endpoint()]);

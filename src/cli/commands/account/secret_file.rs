@@ -24,7 +24,8 @@ use crate::state::atomic_file;
 /// The allowance for clock differences when an account's expiry is compared with a requested lifetime.
 const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(5 * 60);
 
-/// Makes sure that an account exists and that `path` holds its token. If the account was removed, it gets a new token.
+/// Creates the requested account unless it exists, and keeps its access token in the file at `path`. If the file is
+/// left over from a removed account, it is replaced with a new token.
 pub(crate) async fn ensure_account_with_token_file(
     client: &Client,
     request: CreateAccountRequest,
@@ -106,7 +107,8 @@ async fn confirm_existing_file(
     Ok(())
 }
 
-/// Returns the token in a file that this command wrote earlier, or `None` if the file has other contents.
+/// Reads the access token from a file that `remuda account create` wrote. With a `template`, the file must hold an
+/// invite to the same cluster, and otherwise a bare token. Returns `None` if it does not.
 pub(super) fn read_token(path: &Path, template: Option<&InviteTemplate>) -> Option<AccessToken> {
     let text = files::read(path).ok()?;
     match (template, Credentials::decode(&text)) {
@@ -146,8 +148,9 @@ pub(super) fn first_difference(
     comparisons.into_iter().find(|(_, is_same)| !is_same).map(|(flag, _)| flag)
 }
 
-/// Returns `true` if the account may have been created with this lifetime. Time without a leader does not count toward
-/// a lifetime, so the expiry can be anywhere between one lifetime after the creation and one lifetime from now.
+/// Returns `true` if the account's expiry time is consistent with the requested `lifetime`. The cluster's clock pauses
+/// while it has no leader, so any expiry from `lifetime` after the account's creation to `lifetime` after `now`
+/// matches.
 fn has_lifetime(account: &Account, lifetime: Option<Duration>, now: SystemTime) -> bool {
     let (Some(expiry), Some(lifetime)) = (system_time(account.expires_at), lifetime) else {
         return account.expires_at.is_none() && lifetime.is_none();

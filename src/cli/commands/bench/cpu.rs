@@ -13,8 +13,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::workload::SharedWorkload;
 
-/// Accumulates the CPU time used during the timed parts of one benchmark measurement. Holds `None` once any sample is
-/// unusable.
+/// Accumulates the CPU time that the replicas and this process use during one benchmark measurement. Holds `None` if
+/// any sample was unusable, which makes the total unknown.
 pub(super) struct CpuMeter(Option<ProcessorTime>);
 
 /// A snapshot of the CPU time used by each replica and by this process, in microseconds.
@@ -31,7 +31,8 @@ impl CpuMeter {
         Self(Some(ProcessorTime::default()))
     }
 
-    /// Runs `part` and adds the CPU time that it used.
+    /// Runs `part`, one timed phase of a benchmark, and returns its result. Adds the CPU time that the replicas and
+    /// this process used in the meantime to this meter's total.
     pub(super) async fn measure(
         &mut self,
         workload: &SharedWorkload,

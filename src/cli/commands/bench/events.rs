@@ -21,7 +21,8 @@ pub(super) const EVENT_READ_INTERVAL: Duration = Duration::from_secs(15);
 /// then, and registration can produce all the million events that the cluster retains within [`EVENT_READ_INTERVAL`].
 pub(super) const STARTUP_EVENT_READ_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs the measurement `leg` while calling `read` periodically, with a pause of `interval` between calls.
+/// Runs the future `leg` to completion and returns its result. Meanwhile calls `read` repeatedly to fetch the cluster's
+/// events, with a pause of `interval` between calls.
 ///
 /// The two run concurrently. If `leg` finishes during a read, that read is completed before returning.
 pub(super) async fn run_with_periodic_read<T>(

@@ -153,8 +153,8 @@ impl SimulatedFleet {
         Ok(Self { shared, _stop: guard })
     }
 
-    /// Returns a receiver for the time at which the cleaning report for lease `epoch` is accepted, making the worker
-    /// Available. Call this before sending the return.
+    /// Returns a receiver for the time at which the worker of lease `epoch` becomes Available again, which is when the
+    /// cluster accepts its cleaning report. Call this before ending the lease.
     pub(super) fn subscribe_to_cleaning(&self, epoch: u64) -> oneshot::Receiver<Instant> {
         let (sender, receiver) = oneshot::channel();
         self.shared.expected.lock().insert(epoch, sender);

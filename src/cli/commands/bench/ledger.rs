@@ -94,12 +94,12 @@ impl LeaseLedger {
         self.records().unknown.insert(job.to_owned());
     }
 
-    /// Records that a lease's return is about to be sent.
+    /// Records the time at which a client first asks to end the lease `entry` and give its worker back.
     pub(super) fn record_return_sent(&self, entry: LeaseIndex, at: Instant) {
         self.records().held[entry.0].sent.get_or_insert(at);
     }
 
-    /// Records that a lease's return succeeded at `revision`.
+    /// Records that the cluster confirmed the end of the lease `entry`, at the Raft log index `revision`.
     pub(super) fn record_return(&self, entry: LeaseIndex, revision: u64) {
         self.records().held[entry.0].ended = Some(revision);
     }
@@ -118,7 +118,7 @@ impl LeaseLedger {
         violations
     }
 
-    /// Returns the number of granted leases and the number of acknowledged returns.
+    /// Returns how many leases were granted, and how many of those the cluster has confirmed as ended.
     pub(super) fn lease_and_return_counts(&self) -> (usize, usize) {
         let records = self.records();
         (records.held.len(), records.held.iter().filter(|held| held.ended.is_some()).count())
@@ -166,7 +166,8 @@ fn check_responses(held: &[HeldLease]) -> Vec<String> {
     violations
 }
 
-/// Checks that the events alone show no overlapping leases, reused epochs or cleaning of a leased worker.
+/// Checks the cluster's events for overlapping leases, reused fencing tokens, leases that end without having begun, and
+/// workers that were cleaned while leased. Returns a description of each violation.
 fn check_events(events: &[LeaseEvent]) -> Vec<String> {
     let mut open: BTreeMap<&str, u64> = BTreeMap::new();
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();

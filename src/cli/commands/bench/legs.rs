@@ -22,8 +22,8 @@ use super::workload::{LeaseQueue, SharedWorkload, record_outcome};
 use crate::args::Benchmark;
 use crate::error::Failure;
 
-/// The time limit for the untimed half of the `acquire` and `return` benchmarks, which returns or acquires every
-/// worker. It is far longer than that takes.
+/// The time limit for the unmeasured phase of a benchmark: giving all workers back in the `acquire` benchmark, or
+/// leasing them all in the `return` benchmark. It is far longer than either takes.
 const UNTIMED_PHASE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Measures one operation with one number of clients. Returns the results and a description of each consistency

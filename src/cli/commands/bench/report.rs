@@ -73,7 +73,8 @@ pub(super) struct ConsistencyReport {
 }
 
 impl MeasurementReport {
-    /// Summarizes the calls recorded in `tally` as the results for one operation and client count.
+    /// Builds the report of one benchmark measurement from `tally`, which holds the latencies and failures of its
+    /// calls.
     pub(super) fn from_tally(operation: &'static str, load: Load, result: LoadResult, tally: &Arc<Tally>) -> Self {
         let rate = match load.arrival {
             Arrival::Closed => None,

@@ -38,7 +38,8 @@ pub(super) struct EventWatchers {
 }
 
 impl EventWatchers {
-    /// Opens `count` watches and waits until each has delivered an event.
+    /// Opens `count` subscriptions to the pool's events, which record their delivery latencies in `tally`. Leases one
+    /// worker as a test, and waits until each subscription has received that event.
     pub(super) async fn open(workload: &SharedWorkload, count: usize, tally: &Arc<Tally>) -> Result<Self, Failure> {
         let now = workload.clients[0].request(v1::ListPoolsRequest { page_size: 1, ..Default::default() }).await?;
         let from = now.header.map_or(0, |header| header.revision) + 1;
@@ -76,7 +77,8 @@ impl EventWatchers {
         Ok(watchers)
     }
 
-    /// Runs lease cycles under `load`, recording when each acquire is sent.
+    /// Repeatedly acquires workers and gives them back, with the rate and concurrency that `load` specifies. Records
+    /// when each lease is requested, so that the delay of its event can be measured.
     pub(super) async fn run_load(&self, workload: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
         let workload = Arc::clone(workload);
         let tally = Arc::clone(tally);

@@ -22,7 +22,8 @@ mod limits {
     pub(super) const WORKER_AVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
     /// The number of workers per page in the `list` benchmark.
     pub(super) const LIST_PAGE_SIZE: i32 = 100;
-    /// The minimum timeout of a waiting acquire, which is long enough for several elections.
+    /// The minimum timeout of a lease request that waits for a free worker. It is long enough for several leader
+    /// elections.
     pub(super) const MIN_WAITING_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
     /// With `--several`, one in this many clients acquires multiple workers at once.
     pub(super) const CLIENTS_PER_MULTI_ACQUIRER: usize = 10;
@@ -46,7 +47,7 @@ pub(super) struct Workload {
     pub(super) several: Option<u32>,
     /// Whether reads may return stale data.
     pub(super) stale: bool,
-    /// The leases that still have to be returned, for example because their return failed.
+    /// The leases whose workers must still be given back to the pool, for example because the first attempt failed.
     pub(super) unreturned: Mutex<Vec<ClientLease>>,
     /// The lease secrets of the acquire requests that got no response and may have been granted, by job name.
     pub(super) unknown: Mutex<HashMap<String, Secret>>,
@@ -142,8 +143,8 @@ impl Workload {
         ClientLease { entry, worker: lease.worker, job: job.to_owned(), epoch: lease.epoch, secret: secret.clone() }
     }
 
-    /// Returns a leased worker and waits for the commit. On failure, the lease is kept for
-    /// [`return_unresolved_leases`](Self::return_unresolved_leases).
+    /// Gives a leased worker back to its pool as client number `caller`, and waits for the cluster to commit that. On
+    /// failure, the lease is kept for [`return_unresolved_leases`](Self::return_unresolved_leases) to retry.
     pub(super) async fn return_lease(&self, caller: usize, taken: ClientLease) -> Result<(), FailureReason> {
         self.ledger.record_return_sent(taken.entry, Instant::now());
         match self.client(caller).write(taken.return_request()).await {
@@ -245,8 +246,8 @@ impl Workload {
         Ok(())
     }
 
-    /// Retries the returns that failed, and returns any lease that was granted to an acquire that got no response.
-    /// Leases that have already ended show up in the events.
+    /// Ends the leases that the benchmark may still hold: those that it failed to end earlier, and those granted to
+    /// requests that got no response. Leases that have already ended show up in the cluster's events.
     ///
     /// # Errors
     ///
@@ -297,7 +298,8 @@ fn failure_reason(error: Error) -> FailureReason {
     error.reason().to_owned()
 }
 
-/// Records a call's outcome in `tally`, with its latency measured from `due`, and passes the result through.
+/// Records in `tally` whether a call of the operation `name` succeeded, and returns its result `ended` unchanged.
+/// Latency is measured from `due`, the time for which the call was scheduled.
 pub(super) fn record_outcome<T>(
     tally: &Tally,
     name: &str,

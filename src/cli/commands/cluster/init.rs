@@ -102,7 +102,8 @@ fn check_replicas(replicas: &[ReplicaAddress]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks that a cluster without a CA on this machine is really a new one, and that its replicas are given.
+/// Checks that `remuda cluster init` may create a new CA. Fails if a saved login or `--change` shows that the cluster
+/// already exists, or if no replicas were given.
 fn check_cluster_is_new(args: &ClusterInitArgs, login_path: &Path, ca_directory: &Path) -> Result<(), Failure> {
     let name = &args.name;
     if login_path.exists() || args.change {

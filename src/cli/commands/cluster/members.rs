@@ -93,8 +93,8 @@ async fn wait_until_voters(client: &Client, ids: &[u64]) -> Result<(), Failure> 
     }
 }
 
-/// Returns one of `members` that has left the cluster. Only the leader's view is trusted, because a follower may not
-/// know about a new member yet.
+/// Returns one of the replica IDs in `members` that is no longer in the cluster, if any. Returns `None` unless `status`
+/// reflects the leader's view, because a follower may not know about a new member yet.
 fn find_removed_member(status: &GetClusterStatusResponse, members: &BTreeSet<u64>) -> Option<u64> {
     let is_gone = |id: &&u64| status.replicas.iter().all(|replica| replica.id != **id);
     members.iter().find(is_gone).copied().filter(|_| has_leader_view(status))

@@ -71,7 +71,7 @@ impl ClusterRecord {
         self.replicas = replicas.to_vec();
     }
 
-    /// Adds and removes names for the certificates.
+    /// Updates the extra host names that go into every replica's certificate, and remembers which ones were removed.
     pub(super) fn update_tls_names(&mut self, added: &[String], removed: &[String]) {
         let is_unchanged = |name: &String| !added.iter().chain(removed).any(|other| other.eq_ignore_ascii_case(name));
         for (names, new) in [(&mut self.tls_names, added), (&mut self.removed_tls_names, removed)] {

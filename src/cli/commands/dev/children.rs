@@ -105,8 +105,8 @@ impl ChildSupervisor {
         Failure::Unhealthy(format!("replicas or agents keep exiting; see {}", self.directory.join("logs").display()))
     }
 
-    /// Stops the agents and then the replicas. Agents stop their jobs and replicas transfer leadership. Any child that
-    /// takes too long is killed, but agents first get the jobs' `stop_grace`.
+    /// Stops the agents, which end their jobs, and then the replicas, which transfer leadership. Kills any child that
+    /// does not exit in time. The agents' timeout is extended by `stop_grace`, the time that their jobs get to exit.
     pub(super) async fn stop(&self, stop_grace: Duration) {
         self.agents.extra_stop_time.get_or_init(|| stop_grace);
         for group in [&self.agents, &self.replicas] {

@@ -51,7 +51,8 @@ pub(super) fn create_certificates(directory: &Path) -> Result<Certificates, Fail
     Ok(Certificates { ca, replica: cert::create_replica_cert(&directory, "replica", &hosts, REPLICA_NAME)? })
 }
 
-/// Writes the configuration file for replica `id` of `replicas`, and returns how to start it.
+/// Writes the configuration file for replica `id` in a cluster of size `replicas`, and returns a description of the
+/// process to start. With `secure`, the replica uses TLS and requires accounts.
 pub(super) fn configure_replica(
     directory: &Path,
     ports: &PortBlock,

@@ -29,8 +29,9 @@ const PER_CHILD_SETTINGS: [(&str, &[&str]); 2] = [
 /// The number of Unix user IDs that each agent reserves for its jobs, starting at its `uids_from` setting.
 const UIDS_PER_AGENT: u64 = 1 << 16;
 
-/// Returns the variables to override for child number `id`, given this process's environment. An empty value counts as
-/// unset.
+/// Returns the `inherited` environment variables that must be overridden for replica or agent number `id`. Settings
+/// that `remuda dev` chooses per child become empty, which counts as unset. `uids_from` is shifted so that each agent
+/// has its own user IDs.
 pub(super) fn child_env_overrides(
     id: u16,
     inherited: impl Iterator<Item = (OsString, OsString)>,

@@ -25,8 +25,8 @@ pub(super) struct JobSetup {
     pub(super) description: Vec<String>,
 }
 
-/// Finds the user's toolchains and network settings to pass on to jobs. Without an explicit `mode`, this is only done
-/// if stdout is a terminal and jobs run on this machine's own operating system files.
+/// Finds the user's toolchains and network settings to pass on to jobs, if `mode` (the `--tools` option) allows that.
+/// By default it is allowed when stdout is a terminal, unless `root` gives jobs a different operating system.
 pub(super) fn prepare(mode: Option<ToolsMode>, root: &FreshRootChoice, data_directory: &Path) -> JobSetup {
     // Tools that were built for this machine may not run on another system.
     let has_other_system = root.as_ref().is_ok_and(|root| root.from != HOST);

@@ -26,7 +26,8 @@ mod limits {
     pub(super) const REPLICA_PORT_STRIDE: u16 = 10;
     /// The offset from a development cluster's base port after which the agents' ports begin.
     pub(super) const AGENT_PORT_OFFSET: u16 = 100;
-    /// The number of ports in a block: the first hundred for up to nine replicas, and the rest for up to 64 agents.
+    /// The number of consecutive ports that a development cluster reserves: the first hundred for up to nine replicas,
+    /// and the rest for up to 64 agents.
     pub(super) const PORTS_PER_BLOCK: u16 = 200;
     /// The lowest port of an automatically chosen block.
     pub(super) const MIN_AUTO_BASE_PORT: u16 = 10_000;
@@ -44,7 +45,8 @@ pub(super) struct PortBlock {
 }
 
 impl PortBlock {
-    /// Returns the block that starts at `base`, or reserves a free block if `base` is 0.
+    /// Returns the development cluster's range of ports, starting at `base`. If `base` is 0, finds and reserves a free
+    /// range.
     pub(super) fn from_base_port(base: u16) -> Result<Self, Failure> {
         if base == 0 {
             return Self::reserve_free(&std::env::temp_dir());

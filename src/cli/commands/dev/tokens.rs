@@ -21,8 +21,8 @@ pub(super) const JOIN_TOKEN_FILE: &str = "join.token";
 /// The name of the file in the data directory that `access.owner_token_file` points to.
 pub(super) const OWNER_TOKEN_FILE: &str = "owner.token";
 
-/// Creates both accounts through the first replica's local socket, retrying until it is up. A restarted cluster keeps
-/// its existing tokens.
+/// Creates the admin's account and the one with which agents join, and stores their tokens in `directory`. Uses the
+/// first replica's local socket, retrying until it is up. A restarted cluster keeps its existing tokens.
 pub(super) async fn create_accounts(directory: &Path, deadline: Instant) -> Result<(), Failure> {
     let client = Client::new([format!("unix:{}", directory.join("replica-1").join(SOCKET).display())])?;
     for (name, role, file) in [("admin", Role::Admin, ADMIN_TOKEN_FILE), ("hosts", Role::Join, JOIN_TOKEN_FILE)] {
@@ -36,8 +36,8 @@ pub(super) async fn create_accounts(directory: &Path, deadline: Instant) -> Resu
     Ok(())
 }
 
-/// Returns the link that signs the user in to the web console. If the cluster `is_secure`, the link carries the admin's
-/// token. Otherwise this first creates an account for it.
+/// Returns a link with an access token that signs the user in to the web console. A cluster that requires accounts
+/// (`is_secure`) already has an admin's token. For any other, this first creates an admin account named `dev`.
 pub(super) async fn sign_in_link(
     client: &Client,
     directory: &Path,

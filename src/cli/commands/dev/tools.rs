@@ -125,7 +125,9 @@ impl ToolSearch<'_> {
         }
     }
 
-    /// Returns the installation that a directory of programs belongs to, and the variable that must point to it.
+    /// Returns the root of the toolchain that a directory of programs belongs to, such as `~/.pyenv` for
+    /// `~/.pyenv/shims`, or `None` if there is none. Also returns the environment variable that must point to that
+    /// root, if any.
     fn installation(&self, directory: &Path) -> Option<(PathBuf, Option<&'static str>)> {
         for (default, variable) in VERSION_MANAGERS {
             let mut roots = self.directory_in(variable).into_iter().chain(self.homes.iter().map(|it| it.join(default)));
@@ -183,7 +185,8 @@ impl ToolSearch<'_> {
     }
 }
 
-/// Returns the directories that the symbolic links in `directory` point into, following one link each.
+/// Returns the directories that contain the targets of the symbolic links in `directory`. A target that is itself a
+/// link is not followed further.
 fn link_target_directories(directory: &Path) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let parents = entries.filter_map(|entry| Some(directory.join(fs::read_link(entry.path()).ok()?.parent()?)));

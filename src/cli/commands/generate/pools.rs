@@ -23,9 +23,9 @@ This page lists every pool setting. `remuda pool apply -f FILE` reads them from 
 while `remuda pool create` and `remuda pool update` take them as `--set KEY=VALUE` flags. Durations are strings such \
 as `\"45s\"` or `\"2m 30s\"`. [Pools](../operations/pools.md) explains the settings with examples.";
 
-/// Sample pools from which the default settings are discovered. Together they contain every kind of settings table,
-/// with only the required keys, so whatever a replica adds to them is a default. The first pool that has a setting
-/// determines its default, because some settings change the defaults of others.
+/// Sample pool definitions that contain every kind of settings table, but only the required keys. The values that a
+/// replica fills in for them are documented as the defaults. Some settings change the defaults of others, so each
+/// default is taken from the first pool that has the setting.
 const MINIMAL_POOLS: &str = r#"
 [[pool]]
 name = "plain"
@@ -160,7 +160,8 @@ fn describe_value_type(field: &FieldDescriptor) -> String {
     if field.is_list() { format!("list of {one}s") } else { one }
 }
 
-/// Returns each kind of settings table once, in protocol order.
+/// Returns each kind of TOML table that a pool's settings can contain, once and in the order of the protobuf
+/// definition.
 fn settings_tables() -> Vec<SettingsTable> {
     let spec = API_DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
     let mut tables = vec![SettingsTable { message: spec.clone(), places: vec![String::new()] }];

@@ -268,8 +268,8 @@ pub(crate) async fn resolve_single_job(client: &Client, name: &str) -> Result<Jo
     single_job(find_jobs_by_name(client, name, "").await?, name)
 }
 
-/// Finds the job with the given name, like [`resolve_single_job`]. A request for several workers appears as one running
-/// job per worker. In that case, returns the first job and a list of the rest.
+/// Finds the job with the given name, like [`resolve_single_job`], but also accepts a job that leased several workers
+/// at once. Such a job has one entry per worker. Returns one entry and a list of the others, if any.
 pub(crate) async fn resolve_request(client: &Client, name: &str) -> Result<(JobEntry, Vec<JobEntry>), Failure> {
     let jobs = find_jobs_by_name(client, name, "").await?;
     let mut live: Vec<_> = jobs.iter().filter(|job| job.is_live()).cloned().collect();

@@ -92,7 +92,8 @@ async fn request_stop(client: &Client, job: &JobEntry, reason: &str) -> Result<(
     client.request_with(CallOptions::default().with_effect(), request).await.map(drop)
 }
 
-/// Stops the jobs of a removed account, or only warns about them. Detached jobs keep running without an account.
+/// Stops the jobs of a removed account if `should_stop` is set, and otherwise warns that they may keep running.
+/// Removing an account does not by itself end its detached jobs.
 pub(crate) async fn stop_or_report_account_jobs(
     client: &Client,
     account: &str,

@@ -54,7 +54,8 @@ impl Layout {
         self.settings_dir.join("ca.pem")
     }
 
-    /// Returns the CA file to write, or `None` if it is installed already. Fails if another cluster's CA is installed.
+    /// Returns the CA certificate file to write, or `None` if `ca` is installed already. Fails if another cluster's CA
+    /// is installed. `source` says where `ca` came from, such as an invite, for the error message.
     pub(super) fn plan_ca(&self, ca: &str, source: &str) -> Result<Option<NewFile>, Failure> {
         let path = self.ca_path();
         match read_if_present(&path)? {
@@ -81,7 +82,8 @@ pub(super) struct User {
 }
 
 impl User {
-    /// Looks up a user with `id`, which also finds users from a directory service. Returns `None` if there is none.
+    /// Looks up a user by running the `id` program, which also finds users from a directory service. Returns `None` if
+    /// there is no such user.
     pub(super) fn find(name: &'static str) -> Option<Self> {
         let id = |flag| {
             let output = Command::new("id").args([flag, name]).output().ok()?;

@@ -105,8 +105,9 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
     })
 }
 
-/// Reads the agent's settings file. Also returns a [`Preset`] if the file was written before the first `remuda join`
-/// and must be completed, because it is unusable as it is or because options were given.
+/// Reads the agent's settings file. A file that was provided before the first `remuda join` is returned as a [`Preset`]
+/// if it needs completing. That is the case if it is unusable as it is, or if the command line has settings to add
+/// (`has_options`).
 fn read_settings(
     layout: &Layout,
     path: &Path,
@@ -198,7 +199,8 @@ fn is_used_up(failure: &Failure) -> bool {
     [TOKEN_EXPIRED, TOKEN_UNKNOWN, JOIN_SPENT].iter().any(|reason| failure.reason() == Some(reason.name))
 }
 
-/// Chooses the pool for the host's workers: the requested one, else the current one, else the account's only pool.
+/// Chooses the pool for this host's workers. Prefers the `requested` pool, then the one in the `current` settings, and
+/// then the only pool that the invite's `account` allows. Fails if there is none, or the account does not allow it.
 fn choose_pool(requested: Option<&str>, current: Option<&str>, account: Option<&Account>) -> Result<String, Failure> {
     let allowed = account.map(|account| account.pools.as_slice());
     let only_pool = match allowed {

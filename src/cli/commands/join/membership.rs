@@ -71,8 +71,8 @@ pub(super) struct Findings {
 type Responses = BTreeMap<String, IdentifyResponse>;
 
 impl ListedReplicas {
-    /// Checks that the bundle is recent enough to add and remove replicas: it must not have expired, and must list each
-    /// of the cluster's current `members`.
+    /// Checks that the bundle (the file from `remuda cluster init`) is recent enough to add and remove replicas. It
+    /// must not have expired, and must list each peer endpoint in `members`, the cluster's current replicas.
     fn check_may_change<'a>(&self, mut members: impl Iterator<Item = &'a String>) -> Result<(), String> {
         if self.is_expired {
             let days = BUNDLE_LIFETIME.as_secs() / 86_400;
@@ -89,14 +89,17 @@ impl ListedReplicas {
         }
     }
 
-    /// Checks that the bundle's replica may join the cluster that `member` describes. Reinstalling an existing member
-    /// is always allowed, but adding a new one requires an up-to-date bundle.
+    /// Checks that this machine's replica may join the cluster, given the response of a current `member`. Reinstalling
+    /// an existing replica is always allowed, but adding a new one requires an up-to-date bundle from
+    /// `remuda cluster init`.
     fn check_may_install(&self, member: &IdentifyResponse) -> Result<(), String> {
         let members = || member.members.iter().map(|member| &member.peer_endpoint);
         if members().any(|member| *member == self.own) { Ok(()) } else { self.check_may_change(members()) }
     }
 
-    /// Returns the next member to remove, if any. Fails with the reason if the former replicas must stay for now.
+    /// Returns the next replica to remove from the cluster, among those that `remuda cluster init` has dropped from its
+    /// list. Returns `None` if none is left. Fails if the list is outdated, or a replica that should stay cannot vote
+    /// yet.
     fn next_removal<'a>(&self, status: &'a v1::GetClusterStatusResponse) -> Result<Option<&'a v1::Replica>, String> {
         let former = status.replicas.iter().filter(|member| self.former.contains(&member.peer_endpoint));
         // Removing a replica that is down never costs the quorum, and removing the leader last saves a transfer.
@@ -163,8 +166,8 @@ impl Membership {
         }
     }
 
-    /// Looks for the cluster, and fails if this machine cannot join it with the bundle. `has_directory` tells whether a
-    /// replica has run here.
+    /// Contacts the cluster's replicas, and fails if this machine cannot join them with the bundle given to
+    /// `remuda join`. `has_directory` tells whether this machine already has a replica's data directory.
     pub(super) async fn check_can_join(&self, has_directory: bool) -> Result<Findings, Failure> {
         let has_others = self.others().next().is_some();
         let deadline = Instant::now() + LEADER_SEARCH_TIMEOUT;
@@ -195,8 +198,9 @@ impl Membership {
         self.identify(local).await.is_some()
     }
 
-    /// Takes the next step toward the wanted membership, such as adding this machine's replica or removing a former
-    /// one. Returns whether the change is complete, still in progress or refused.
+    /// Takes one step toward making the cluster's replicas match the list given to `remuda join`, such as adding this
+    /// machine's replica or removing a former one. Returns whether the change is complete, still in progress or
+    /// refused.
     pub(super) async fn advance(&self) -> Progress {
         let responses = self.survey().await;
         let Some(own) = self.own_response(&responses) else {

@@ -48,7 +48,8 @@ impl Preset {
         }
     }
 
-    /// Returns the file's settings, completed with those that `join` has `generated` from `args`.
+    /// Merges the settings that `remuda join` has `generated` from `args` into those of the existing file, and returns
+    /// the result as TOML.
     pub(super) fn complete(&self, generated: &str, args: &JoinArgs) -> Result<String, Failure> {
         let generated: Table = generated.parse().expect("generated settings are valid TOML");
         let mut settings = self.settings.clone();

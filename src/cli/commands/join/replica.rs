@@ -135,7 +135,7 @@ fn check_is_for_this_machine(bundle: &Bundle, current: Option<&ServerConfig>, ar
     }
 }
 
-/// Returns `true` if this machine has joined, and its settings list the same replicas as the bundle.
+/// Returns `true` if this machine's `current` settings exist and list the same replicas as `bundle`.
 fn lists_same_replicas(bundle: &Bundle, current: Option<&ServerConfig>) -> bool {
     current.is_some_and(|current| {
         current.cluster.len() == bundle.replicas.len()
@@ -143,8 +143,9 @@ fn lists_same_replicas(bundle: &Bundle, current: Option<&ServerConfig>) -> bool 
     })
 }
 
-/// Checks a bundle that is older than the one that this machine last joined with. Fails if it would change the list of
-/// replicas or restore a backup. It is accepted otherwise, because a boot script may pass it at every start.
+/// Fails if an outdated `bundle` would change the list of replicas, or is used to restore a backup. A bundle is
+/// outdated once this machine has joined with a newer one. Other uses are allowed, because a boot script may pass the
+/// same bundle at every start.
 fn check_outdated_bundle_changes_nothing(
     bundle: &Bundle,
     current: Option<&ServerConfig>,

@@ -48,7 +48,8 @@ impl ClusterSettings {
         Self { replica_id, members, bootstrap }
     }
 
-    /// Returns `text` with these values for `cluster` and `bootstrap`, and otherwise unchanged.
+    /// Returns the settings file `text` with its `cluster` and `bootstrap` keys set to the values in `self`. The rest
+    /// of the text is unchanged.
     pub(super) fn amend(&self, text: &str) -> Result<String, Failure> {
         #[derive(Deserialize)]
         struct Places {
@@ -92,7 +93,8 @@ impl ClusterSettings {
     }
 }
 
-/// Returns the address for the client port. Fails if the bundle is meant for another machine.
+/// Returns the local address on which the replica with the public `address` should listen for clients. Fails if
+/// `address` does not resolve to this machine.
 pub(super) fn choose_listen_address(address: &ReplicaAddress) -> Result<SocketAddr, Failure> {
     let host = &address.host;
     let refuse = |problem: String| {
@@ -116,7 +118,8 @@ pub(super) fn choose_listen_address(address: &ReplicaAddress) -> Result<SocketAd
     Ok(SocketAddr::new(wildcard, address.port))
 }
 
-/// Returns the address for the admin port: the requested one, else one that was requested earlier, else loopback.
+/// Returns the address on which the replica serves metrics and health checks. Prefers `--admin`, and then a non-default
+/// address in the `previous` settings. The default is on loopback, two ports above the `client` port.
 pub(super) fn choose_admin_address(args: &JoinArgs, client: SocketAddr, previous: Option<&ServerConfig>) -> SocketAddr {
     let default_for = |client: SocketAddr| {
         let loopback = if client.ip().is_loopback() { client.ip() } else { Ipv4Addr::LOCALHOST.into() };

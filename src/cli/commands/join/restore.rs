@@ -21,7 +21,7 @@ pub(super) struct Restore {
     file: PathBuf,
     /// The time of the backup's last change, in milliseconds since 1970.
     newest_ms: u64,
-    /// The value of `--lost`.
+    /// The maximum time that can have passed since the backup's last change, if the user gave it with `--lost`.
     lost: Option<Duration>,
 }
 

@@ -20,7 +20,8 @@ use super::files::{NewFile, PUBLIC_FILE_MODE, read_if_present};
 use crate::error::Failure;
 use crate::invite::checksum;
 
-/// The start of the first line of a generated file. The checksum follows.
+/// The text at the start of every settings file that `remuda join` generates. It is followed by a checksum of the
+/// settings, which reveals later edits.
 const HEADER: &str =
     "# Written by `remuda join`. You can edit this file, and `join` will then leave it alone. Checksum: ";
 /// The checksums of the templates that earlier releases installed. An upgrade of the package leaves those in place.
@@ -43,13 +44,14 @@ pub(super) struct SettingsFile<C> {
 }
 
 impl<C: Clone> SettingsFile<C> {
-    /// Represents the file at `path` on a machine that has not joined before.
+    /// Creates a value with no existing settings, for a machine on which `remuda join` has not run before. `load` is
+    /// the daemon's function for parsing and validating its settings.
     pub(super) fn unjoined(path: PathBuf, load: fn(&Sources) -> Result<C, ConfigError>) -> Self {
         Self { path, load, existing: None }
     }
 
-    /// Reads the settings file at `path`. Fails if it is invalid, or if it was edited and no longer uses the
-    /// certificates and keys that `remuda join` installs, which `uses_joined_files` decides.
+    /// Reads the settings file at `path` with the parser `load`, and fails if it is invalid. An edited file must also
+    /// pass `uses_joined_files`, which checks that it still uses the certificates and keys that `remuda join` installs.
     pub(super) fn read(
         path: PathBuf,
         template: &str,
@@ -78,7 +80,8 @@ impl<C: Clone> SettingsFile<C> {
         self.existing.as_ref().map(|(_, config)| config)
     }
 
-    /// Returns the settings that will be in effect, and the file to write if they change.
+    /// Returns the settings that the daemon will have after `remuda join`, and the file to write if they change. A file
+    /// that the user has edited is kept as it is.
     ///
     /// `generate` returns the new settings as TOML, given the previously generated ones. `has_options` tells whether
     /// the user asked for particular settings.
@@ -111,8 +114,9 @@ impl<C: Clone> SettingsFile<C> {
         Ok((config, is_changed.then(|| NewFile { path: self.path.clone(), text, mode: PUBLIC_FILE_MODE, owner: None })))
     }
 
-    /// Validates `completed`, the user's own settings merged with the `generated` ones, and returns the settings and
-    /// the file to write. The file gets the checksum of `generated`, so later runs treat it as edited and preserve it.
+    /// Validates `completed`, which is the user's own settings merged with those that `remuda join` has `generated`.
+    /// Returns the parsed settings and the file to write. Its header has the checksum of `generated` alone, so a later
+    /// `remuda join` treats the file as edited and preserves it.
     pub(super) fn plan_completion(&self, generated: &str, completed: &str) -> Result<(C, NewFile), Failure> {
         let text = format!("{}\n{completed}", header_for(generated));
         // The preset may have been made private because it contains secrets.
@@ -157,12 +161,13 @@ fn header_for(body: &str) -> String {
     format!("{HEADER}{}", checksum(body.as_bytes()))
 }
 
-/// Returns `true` if `text` was generated, whether or not it has been edited since.
+/// Returns `true` if `remuda join` generated the settings file `text`, whether or not it has been edited since.
 pub(super) fn is_from_join(text: &str) -> bool {
     text.contains(HEADER)
 }
 
-/// Returns `true` if `text` is exactly as it was generated.
+/// Returns `true` if the settings file `text` is exactly as `remuda join` generated it, according to the checksum in
+/// its first line.
 fn is_unedited(text: &str) -> bool {
     text.split_once('\n').is_some_and(|(header, body)| header == header_for(body))
 }

@@ -33,7 +33,7 @@ pub(super) enum StartupCheck {
     Serving(PathBuf),
 }
 
-/// The state of a starting daemon. The text says what is missing.
+/// The state of a starting replica or agent. The string in a variant tells the user why it is not ready yet.
 pub(super) enum Progress {
     Done,
     /// The daemon is making progress, and may take any amount of time.
@@ -45,7 +45,8 @@ pub(super) enum Progress {
 }
 
 impl StartupCheck {
-    /// Waits until the check passes. `check_running` fails if the daemon has exited.
+    /// Waits until the daemon has started successfully. Fails if it stops making progress or the cluster keeps refusing
+    /// it. `check_running` is called after each poll, and must return an error if the daemon has exited.
     pub(super) async fn wait(&self, check_running: impl Fn() -> Result<(), String>) -> Result<(), String> {
         if let Self::Serving(state_dir) = self {
             readiness_file::request_update(state_dir).map_err(|error| format!("{}: {error}", state_dir.display()))?;

@@ -31,16 +31,18 @@ pub(super) enum Holder {
     Unknown,
 }
 
-/// A worker's return that the cluster has committed, but whose cleaning may not have finished.
+/// A worker that has been given back to its pool. The cluster has committed the end of its lease, but its cleaning may
+/// not have finished.
 pub(super) struct BegunReturn {
     pub(super) worker: WorkerId,
-    /// The resource name of the return.
+    /// The resource name of the cluster's `Return` record, which tracks the worker's cleaning.
     pub(super) name: String,
     pub(super) holder: Holder,
 }
 
 impl BegunReturn {
-    /// Prints the name of the return, and says if its cleaning is delayed.
+    /// Prints the name of the record that tracks the worker's cleaning, and tells the user if cleaning must wait for
+    /// the worker's former holder to stop.
     pub(super) async fn report_without_waiting(self, client: &Client, format: Format) -> Result<(), Failure> {
         self.announce_handover(client).await;
         self.print_name(format)

@@ -93,8 +93,9 @@ struct CopyContext<'a> {
 }
 
 impl CopyContext<'_> {
-    /// Runs the file transfer `work` as a separate command on the leased worker. `work` receives a channel sender that
-    /// its thread must hold while it has partial local files to clean up.
+    /// Runs the file transfer `work` as a separate command on the leased worker. `work` must keep the channel sender
+    /// that it is given until it has removed any partial local files. After a failure, this waits a limited time for
+    /// that.
     async fn run<T>(
         &mut self,
         work: impl AsyncFnOnce(&Execution, mpsc::Sender<()>) -> Result<T, Failure>,
@@ -264,8 +265,8 @@ async fn download(execution: &Execution, paths: &CopyPaths, cleanup_guard: mpsc:
     }
 }
 
-/// Passes the output of the copy command on the worker to `on_data`, until that command exits or `on_data` returns
-/// `false`. Returns `false` if the worker failed to copy some file.
+/// Passes the output of the worker's side of a copy to `on_data`, which can stop the reading early by returning
+/// `false`. The result is `false` if the worker failed to copy some file, and its messages are added to `errors`.
 async fn read_remote_output(
     execution: &Execution,
     errors: &CopyErrors,

@@ -88,7 +88,7 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
 }
 
 /// Sends `signal` to a command on the worker that this process will no longer wait for. `failure` is the reason for
-/// giving up, if any, and determines how long to wait for the agent's response.
+/// giving up, if any. If it shows that the agent is unreachable or the job is lost, waits only briefly for a response.
 pub(super) async fn end_remote_command(
     execution: &Execution,
     signal: i32,
@@ -123,8 +123,8 @@ pub(super) async fn sync_project(
     Ok(None)
 }
 
-/// Finds the lease that the arguments refer to, and renews it for as long as the client lives. A name that is not one
-/// of the caller's workers is treated as a job name.
+/// Finds the lease that the command line refers to, and renews it in the background until the returned client is
+/// dropped. If the given name is not a worker that the user holds, obtains access to the job with that name instead.
 pub(super) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
     let file = held.file.lease_file.as_deref();
@@ -148,8 +148,8 @@ pub(super) fn find_and_hold_lease_blocking(
     tokio::task::block_in_place(|| Handle::current().block_on(self::find_and_hold_lease(context, held)))
 }
 
-/// Renews the lease unless it was renewed recently, so that an interactive user has its full TTL before the next
-/// command.
+/// Renews the lease after a command, so that an interactive user has its full TTL before the next one. Skips that if
+/// the command `began` only recently and the lease has been renewed since.
 pub(super) async fn renew_if_stale(client: &Client, lease: &Lease, began: Instant) {
     if !lease.key().secret.is_visit() && (lease.status().held_until.is_none() || began.elapsed() > MAX_RENEWAL_AGE) {
         let _ = tokio::time::timeout(CLEANUP_TIMEOUT, client.renew(lease.key(), None)).await;

@@ -11,7 +11,8 @@ use super::local_program::missing_on_worker_hint;
 use crate::commands::jobs::describe_out_of_memory;
 use crate::error::Failure;
 
-/// The exit status when Remuda itself fails. This and the next two statuses follow the conventions of shells.
+/// The exit status when Remuda itself fails, rather than the remote command. Like 126 (not executable) and 127 (not
+/// found), it follows the conventions of shells.
 pub(crate) const EXIT_REMUDA_FAILED: u8 = 125;
 pub(super) const EXIT_NOT_EXECUTABLE: u8 = 126;
 pub(super) const EXIT_COMMAND_NOT_FOUND: u8 = 127;
@@ -30,8 +31,9 @@ pub(super) struct JobExit {
 }
 
 impl JobExit {
-    /// Returns the exit status of a finished command. The command's own failure takes precedence over a failure to
-    /// fetch results.
+    /// Returns the exit status for this process after the remote command has finished. If the command succeeded, fails
+    /// if output was lost or if downloading its result files (`fetched`) failed. `command_kind` is what the error
+    /// message calls the command.
     pub(super) fn final_status(&self, fetched: Result<(), Failure>, command_kind: &str) -> Result<u8, Failure> {
         explain_exit(&self.status);
         match (shell_status(&self.status), fetched) {

@@ -34,8 +34,8 @@ const MAX_BATCH_BYTES: usize = MAX_QUEUED_CHUNKS * CHUNK_BYTES;
 const TERMINAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The maximum interval between checks of whether the job has read any input.
 const MAX_READ_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout for removing from the stdin pipe the bytes that the job has read, which were only peeked at before.
-/// Another reader may have taken them first.
+/// The timeout for discarding the bytes that the job has read from this process's stdin pipe. They were forwarded
+/// without being removed from the pipe. Discarding them can block if another program has taken them first.
 const PIPE_CONSUME_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A message from the reader thread to the task that sends input to the job.
@@ -72,8 +72,8 @@ impl StdinForwarder {
         Self(lookahead)
     }
 
-    /// Consumes the `read` bytes that the finished job read from our standard input, and stops reading. Older agents do
-    /// not report the count.
+    /// Stops forwarding standard input, and advances it past the bytes that the finished job has read. `read` is their
+    /// number, or `None` if the agent is too old to report it, in which case everything sent counts as read.
     pub(super) async fn finish(&self, read: Option<u64>) {
         let lookahead = Arc::clone(&self.0);
         let taking = tokio::task::spawn_blocking(move || {
@@ -86,7 +86,8 @@ impl StdinForwarder {
     }
 }
 
-/// Stops reading even if the job was abandoned, so that later keystrokes go to the next command.
+/// Stops reading standard input even if this process gave up waiting for the job, so that later keystrokes go to the
+/// user's next command.
 impl Drop for StdinForwarder {
     fn drop(&mut self) {
         if let Some(mut lookahead) = self.0.try_lock() {
@@ -146,8 +147,8 @@ async fn wait_until_job_reads(execution: &Execution) -> Result<(), remuda_client
     Ok(())
 }
 
-/// Advances standard input past the `read` bytes that the job has read. Those bytes were sent to the job without being
-/// consumed from the file or pipe.
+/// Advances standard input past the `read` bytes that the job has read. `lookahead` describes the input that was sent
+/// to the job but left in the file or pipe. If `read` is `None`, all of that is consumed.
 fn consume_input_read_by_job(stdin: BorrowedFd<'_>, lookahead: &mut UnconsumedInput, read: Option<u64>) {
     match std::mem::replace(lookahead, UnconsumedInput::Nothing) {
         UnconsumedInput::Nothing | UnconsumedInput::Over => {}
@@ -195,7 +196,8 @@ impl StdinReader {
         };
     }
 
-    /// Records the input that is about to be sent to the job. Returns `false` if the job has ended.
+    /// Records which part of standard input is about to be sent to the job while being left in its file or pipe.
+    /// Returns `false` if the job has ended.
     fn record_unconsumed_input(&self, given: UnconsumedInput) -> bool {
         let mut lookahead = self.lookahead.lock();
         let runs = *lookahead != UnconsumedInput::Over;

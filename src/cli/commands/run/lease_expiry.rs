@@ -104,8 +104,8 @@ pub(super) struct ExpiryWatch<'a> {
 }
 
 impl<'a> ExpiryWatch<'a> {
-    /// Waits for the first renewal of each lease that the command must not outlast, because only a renewal tells how
-    /// long the lease is guaranteed to last. Fails if a lease has no time left.
+    /// Waits until the expiry time is known for each lease whose expiry would stop the local command. That takes one
+    /// renewal, because only a renewal tells how long a lease is guaranteed to last. Fails if a lease has no time left.
     pub(super) async fn wait_for_deadlines(&self) -> Result<(), Failure> {
         for watched in self.enforced() {
             let mut lease = watched.lease.clone();
@@ -176,7 +176,8 @@ impl<'a> ExpiryWatch<'a> {
         format!("warning: cannot renew the lease of {}, which may expire in {left}. {consequence}", list_workers(late))
     }
 
-    /// Returns the leases that the command must not outlast.
+    /// Returns the held leases before whose expiry the local command must be stopped. With `--stop-before-expiry`, that
+    /// is all of them. Otherwise it is those that the user is no longer authorized to renew.
     fn enforced(&self) -> impl Iterator<Item = &WatchedLease<'a>> {
         self.leases.iter().filter(|watched| {
             let is_denied = watched.lease.status().ended.is_some_and(|ended| ended.is_access_denied());

@@ -59,8 +59,9 @@ impl LeaseTerms {
         self.fetch_pool_spec().await?.lease
     }
 
-    /// Waits briefly for the returned worker to be cleaned if the pool keeps caches. Otherwise a script's next job
-    /// would find that worker still being cleaned, and get one without the caches.
+    /// Waits briefly for a worker to be cleaned after its job, if the pool keeps caches. Otherwise a script's next job
+    /// would get another worker, without the caches. `name` is the resource name of the record that tracks the
+    /// cleaning.
     pub(super) async fn wait_for_cleaning_if_cached(self, name: &str) {
         let wait = async {
             if self.fetch_pool_spec().await.is_some_and(|spec| spec.cache_bytes > 0) {
@@ -97,8 +98,8 @@ impl LeaseTerms {
         self.explain_expiry(result).await
     }
 
-    /// Adds an explanation to a failure if the lease ended because it reached `lease.max`. The return may be the first
-    /// call to notice that.
+    /// Adds an explanation to the error in `result` if the lease ended because it reached the pool's maximum duration
+    /// (`lease.max`). This includes errors from giving the worker back, which may be the first call to notice.
     pub(super) async fn explain_expiry<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
         let explained = async |error: Error| {
             let message = self.append_expiry_note(error.message().to_owned()).await;

@@ -124,9 +124,11 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     ended
 }
 
-/// Returns the local command's workers to their pool. Leases that have already ended are skipped, except on lease-only
-/// workers (which run no commands), whose cleaning may be waiting for this return. `result` is the job's outcome and
-/// exit code, as for [`return_worker`].
+/// Gives the workers of `remuda acquire -- CMD` back to their pool. `result` is the job's outcome and exit code, as for
+/// [`return_worker`].
+///
+/// Leases that have already ended are skipped, except on lease-only workers (which run no commands). Their cleaning may
+/// be waiting for this confirmation that they are no longer in use.
 async fn return_workers(
     client: &Client,
     leases: &[CommandLease],
@@ -287,9 +289,8 @@ async fn run_local_command(
     Err(failure)
 }
 
-/// Terminates the background processes that the local command has left behind, if it holds a lease-only worker: a
-/// resource that the command uses directly. Other workers are used through their agent, which refuses requests once the
-/// lease is over.
+/// Terminates the background processes that the local command has left behind, if any of its workers is lease-only.
+/// Such a worker is a resource that processes use directly, so no agent can refuse them access once the lease is over.
 async fn end_background_processes(processes: &LocalProcesses, leases: &[CommandLease], expiry: &ExpiryWatch<'_>) {
     let holds_resource = leases.iter().any(|held| held.granted.commands_disabled && held.file.exists());
     if holds_resource && !processes.running(Scope::ExceptDaemons).is_empty() {

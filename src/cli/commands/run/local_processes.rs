@@ -1,5 +1,5 @@
-//! Tracks and ends the processes of the command of `remuda acquire -- CMD`, so that none of them uses a worker after
-//! its return.
+//! Tracks and ends the processes that CMD starts under `remuda acquire -- CMD`, so that none of them uses a worker
+//! after its lease has ended.
 //!
 //! On Linux this process adopts the command's orphans, so all its processes stay our descendants. The command gets no
 //! process group of its own, because it must share the terminal with the rest of its pipeline.

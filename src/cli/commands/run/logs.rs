@@ -85,7 +85,8 @@ async fn print_logs(context: &Context, args: &LogsArgs) -> Result<u8, Failure> {
     interrupted
 }
 
-/// Returns the result of this command if its output cannot be written. A reader that leaves early is not an error.
+/// Converts an error from writing the output of `remuda logs` into that command's result. A closed pipe, as with
+/// `| head`, counts as success.
 fn status_after_write_error(error: &OutputError) -> Result<u8, Failure> {
     match error {
         OutputError::Closed(_) => Ok(0),

@@ -52,8 +52,8 @@ impl Drop for RawTerminal {
     }
 }
 
-/// Reads the complete lines that are pending in a canonical-mode terminal, including each Ctrl-D that ended one. The
-/// kernel stores that key as a NUL, which is what a read in raw mode would return.
+/// Reads the complete lines that the user typed before the terminal is switched to raw mode, including each Ctrl-D that
+/// ended one. Reading them after the switch would turn each Ctrl-D into a NUL, which is how the kernel stores it.
 fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>, Errno> {
     let mut typed = Vec::new();
     if !modes.local_modes.contains(LocalModes::ICANON) {

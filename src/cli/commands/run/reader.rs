@@ -23,8 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to retry an unresponsive host, which is longer than an agent restart takes. There is no limit while
 /// following a running job.
 const HOST_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time within which the cluster notices that an agent has stopped responding. If it has noticed nothing by then,
-/// and the agent has never responded to this command, the network is at fault.
+/// The time within which the cluster notices that an agent is down. If this process has never reached the agent by
+/// then, but the cluster still sees it as connected, the network between this machine and the agent is at fault.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(10);
 
 /// A reader of one job's commands and output, holding the key that grants access to them.
@@ -39,7 +39,8 @@ pub(super) struct JobReader {
 }
 
 impl JobReader {
-    /// Opens the named job, or the caller's latest one. With `follows`, waits for a queued job to get a worker.
+    /// Creates a reader for the output of the job `name`, or of the user's latest job if `name` is `None`. If `follows`
+    /// is set and the job is still queued, waits for it to get a worker.
     pub(super) async fn find(client: Client, name: Option<&str>, follows: bool) -> Result<Self, Failure> {
         let key = match name {
             None => keys::latest_own_lease(&client, None).await?.ok_or_else(|| {

@@ -29,7 +29,8 @@ impl CleaningWaitMode {
     }
 }
 
-/// Returns the worker to its pool. Yields the signal number if a signal ended the wait for cleaning.
+/// Gives a leased worker back to its pool, and waits for its cleaning as `wait` specifies. If a signal interrupts that
+/// wait, returns the signal's number.
 ///
 /// Before the return is committed, it takes two signals to abort, because otherwise the worker stays leased until its
 /// lease expires.

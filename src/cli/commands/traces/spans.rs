@@ -15,7 +15,7 @@ use remuda_wire::v1::{self, job, probe_result, r#return, step_result};
 use super::context::{JobTrace, LEASE_SPAN, PARENT_LABEL, TraceParent};
 use super::otlp::{SPAN_KIND_INTERNAL, STATUS_CODE_ERROR, Span, Status};
 
-/// The names of the entries in a return's timeline that end a cleaning run.
+/// The step names that mark the end of one cleaning attempt in the cluster's record of a worker's cleaning.
 const RUN_ENDINGS: [&str; 5] = ["REPORTED", "TIMED_OUT", "REPLACED", "OVERTAKEN", "LOST"];
 
 /// The cluster's records of a finished job and of its worker's cleaning, from which the job's trace is built.
@@ -75,7 +75,8 @@ struct TraceBuilder {
 }
 
 impl TraceBuilder {
-    /// Adds a span below the one named `parent`, or below the caller's span. Its name must be unique within the job.
+    /// Adds a span to the job's trace, as a child of the span named `parent`. Without a `parent`, it is a child of the
+    /// span that submitted the job, if any. `name` must be unique within the job.
     fn add(&mut self, parent: Option<&str>, name: &str, time: Range<u64>) -> &mut Span {
         let parent = parent.map(|name| self.ids.span_id(name)).or(self.ids.parent.map(|caller| caller.span));
         self.spans.push_mut(Span {
@@ -120,8 +121,9 @@ impl TraceBuilder {
         }
     }
 
-    /// Adds a span for each cleaning step and health check in the agent's report. The report has durations but no start
-    /// times, so the spans are placed one after another. A span that would end after `time` is moved earlier.
+    /// Adds a child to the span named `run` for each cleaning step and health check in `receipt`, the agent's report.
+    /// The report has durations but no start times, so the spans are placed one after another within `time`. A span
+    /// that would end too late is moved earlier.
     fn add_receipt(&mut self, run: &str, receipt: &v1::CleaningReceipt, time: Range<u64>) {
         let mut end = time.start;
         let mut place = |took| {

@@ -44,7 +44,8 @@ pub(crate) enum WorkerAction {
 }
 
 impl WorkerAction {
-    /// Returns `true` if this action is applicable to a worker that was selected by host or labels instead of by name.
+    /// Returns `true` if this action makes sense in the worker's current state. For example, only a cordoned worker can
+    /// be uncordoned. This filters the workers that were selected by host or labels instead of by name.
     fn applies_to(self, worker: &Worker) -> bool {
         let is_pending = worker.cordon.as_ref().is_some_and(|cordon| !cordon.then.is_empty() && cordon.then != "READY");
         match (self, worker.state()) {

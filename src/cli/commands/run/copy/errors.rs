@@ -39,8 +39,8 @@ impl CopyErrors {
         self.0.lock().lines == 0
     }
 
-    /// Ends the reporting for a copy. Returns an error if `has_failed`, which means that some file was not copied. If
-    /// only one problem was reported, it becomes the error message or is printed as a warning.
+    /// Returns the final result of a copy, which is an error if some file was not copied (`has_failed`). If exactly one
+    /// problem was reported, it becomes that error's message, or is printed as a warning if the copy succeeded.
     pub(super) fn finish(&self, has_failed: bool) -> Result<(), Failure> {
         let first = self.0.lock().first.take();
         match first {

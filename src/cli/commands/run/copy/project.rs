@@ -66,7 +66,7 @@ pub(in crate::commands::run) struct JobFiles {
 /// The details of an upload that are needed to print notes after the command has ended.
 #[derive(Debug)]
 struct UploadSummary {
-    /// The project's ID and the key that signs the worker's list of files.
+    /// The project's ID, and the key that signs the list of uploaded files that is kept on the worker.
     identity: (Vec<u8>, [u8; 32]),
     outcome: ProjectOutcome,
 }
@@ -335,8 +335,9 @@ async fn upload_project(
         .await
 }
 
-/// Starts a project sync on the worker, and runs `exchange` in a thread as the local side of the protocol. Returns
-/// `None` if the agent is too old to support projects.
+/// Starts the worker's side of the protocol that syncs a project directory. Runs the local side, `exchange`, in a
+/// thread with streams from and to the worker. Returns its result, or `None` if the agent is too old to support
+/// projects.
 async fn exchange_project<T: Send + 'static>(
     execution: &Execution,
     exchange: impl FnOnce((ChunkReader, ChunkWriter), &mut Report) -> std::io::Result<T> + Send + 'static,

@@ -151,7 +151,7 @@ struct StagedDownload {
     tar: Option<Child>,
     part: StagingDir,
     to: PathBuf,
-    /// Whether the user named the directory that contains `to`, rather than `to` itself.
+    /// Whether the destination that the user gave is an existing directory, so that the download is placed inside it.
     into_directory: bool,
     name: String,
     /// The first line of the downloaded stream, which says whether a `file` or a `folder` follows. Incoming data is
