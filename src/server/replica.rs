@@ -42,7 +42,7 @@ pub struct Replica {
     pub renewals: Arc<Renewals>,
     /// The acquire calls that are waiting on this replica.
     pub acquires: Arc<OpenAcquires>,
-    /// The signal that makes waiting calls and streams check their contact with the leader.
+    /// The signal that wakes waiting calls and streams when this replica loses contact with the leader.
     pub waiting_calls: Arc<WaitingCalls>,
     /// The snapshots of paginated lists that are in progress.
     pub pages: Arc<Pages>,
@@ -52,7 +52,7 @@ pub struct Replica {
     pub metrics: Arc<Metrics>,
     /// Per-minute statistics for the last hour of each pool.
     pub minutes: Arc<Minutes>,
-    /// The agents whose workers were recently refused.
+    /// The agents whose recent attempts to register their workers were refused.
     pub refused_agents: Arc<RefusedAgents>,
     /// The agents to which this replica could not relay a connection.
     pub unreachable_agents: Arc<UnreachableAgents>,
@@ -174,7 +174,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Waits until this replica's state is as fresh as `options` require, then authorizes the read against that state.
+    /// Prepares for a read by waiting until this replica's state is as fresh as `options` require. Then checks, using
+    /// that state, that the caller may access the resource `about`.
     ///
     /// # Errors
     /// Fails with `NO_LEADER` or `LOG_BEHIND` if the replica cannot catch up, or with an access error such as
@@ -195,7 +196,8 @@ impl Replica {
         Ok(ReadPoint { stale, min_revision_seen: self.node.applied().borrow().revision })
     }
 
-    /// Builds the response header for a read that saw the state at revision `shown`.
+    /// Builds the response header for a read. `point` is the result of `prepare_read`, and `shown` is the revision of
+    /// the state from which the data was read.
     ///
     /// The in-memory state may be ahead of the applied revision, so `shown` must come from the state itself. Entries
     /// without commands do not advance the state's revision, so `shown` may also be lower than the read point.
@@ -208,7 +210,8 @@ impl Replica {
         Ok(self.header(shown.max(point.min_revision_seen), point.stale))
     }
 
-    /// Returns the page that `token` refers to, or the first page of a new list if there is no token.
+    /// Checks that the caller may list the resource `about`, and returns the database snapshot and position from which
+    /// to read a page. With a `token`, this continues an earlier list. Without one, it starts a new list.
     ///
     /// # Errors
     /// Fails with `PAGE_EXPIRED` if the token's snapshot is gone, or for the same reasons as

@@ -65,8 +65,9 @@ mod limits {
     pub(super) const PING_INTERVAL: Duration = Duration::from_secs(30);
     /// The time after which a connection is dropped if it has not responded to a ping.
     pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(10);
-    /// The time that connections get to finish at shutdown. Waiting calls have ended by then, and the log needs the
-    /// rest of the 15 s shutdown deadline. A connection that never made a call would not close by itself.
+    /// How long shutdown waits for client connections to close. A limit is needed because a connection that never made
+    /// a call does not close by itself. It is short because waiting calls have already ended, and the log needs the
+    /// rest of the 15 s shutdown deadline.
     pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
     /// The delay after `accept` fails, for example because too many files are open.
     pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -153,7 +154,8 @@ pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_
     Ok((routes.prepare(), reporter))
 }
 
-/// Configures HTTP/2 for a connection whose calls are started in `tasks`.
+/// Returns the HTTP/2 server configuration for one connection. `tasks` is the executor that runs the connection's
+/// calls.
 fn http2_builder(tasks: &JointTasks) -> Builder<JointTasks> {
     let mut builder = Builder::new(tasks.clone()).http2_only();
     builder

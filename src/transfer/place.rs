@@ -247,7 +247,9 @@ fn grant_owner_access(directory: &Path, metadata: &Metadata) -> io::Result<bool>
     Ok(is_closed)
 }
 
-/// Moves a file or directory to a destination that is either free or may be replaced.
+/// Moves the file or directory `from`, whose metadata is `new_metadata`, to `to`. The caller must have checked that
+/// anything at `to` may be replaced. If renaming fails, a file is copied instead. For a directory, this then returns
+/// the remaining step of moving its entries one by one.
 fn move_replacing(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result<Option<PlacementStep>> {
     let was_closed = grant_owner_access(from, new_metadata)?;
     match fs::rename(from, to) {

@@ -51,7 +51,8 @@ pub const FILES_MAX: usize = 1_000_000;
 /// The maximum length of a path, which matches the kernel's limit.
 const PATH_MAX: usize = 4096;
 
-/// The maximum number of paths in a list that the worker reports, chosen so that two such lists fit in one message.
+/// The maximum length of each list of paths that the worker reports during a project sync, such as the paths that it
+/// kept or removed. Two such lists must fit in one message.
 const MAX_REPORTED_PATHS: usize = 200;
 
 /// Sorts a list of paths, and shortens it so that it fits in a message.

@@ -206,7 +206,9 @@ impl IncomingCopy<'_> {
         }
     }
 
-    /// Returns the staging path of an earlier file of this copy, given its path within the copy.
+    /// Returns the location in the staging directory of the already received file that a hard link refers to. `path` is
+    /// relative to the top-level directory being copied. Fails if it leads outside that directory or is not a regular
+    /// file.
     fn hard_link_source(&self, path: &Path) -> io::Result<PathBuf> {
         let mut found = self.staged.last().map(|outermost| outermost.path.clone()).unwrap_or_default();
         for name in path.iter() {

@@ -78,7 +78,8 @@ impl<'a, W: Write> Sender<'a, W> {
         }
     }
 
-    /// Sends everything read from `from` as a file with this name.
+    /// Sends everything read from `from` as a regular file called `name`. `path` identifies the source in error
+    /// messages.
     ///
     /// # Errors
     ///
@@ -216,7 +217,8 @@ impl<'a, W: Write> Sender<'a, W> {
         }
     }
 
-    /// Sends a directory entry that is not itself a directory.
+    /// Sends a file, symlink or named pipe that was found in a directory. Sockets and devices are skipped with a
+    /// warning. `copy_path` is the entry's path within the copy, by which later hard links refer to it.
     fn send_entry(&mut self, path: &Path, name: OsString, metadata: &Metadata, copy_path: &[u8]) -> io::Result<()> {
         let kind = metadata.file_type();
         if kind.is_symlink() {

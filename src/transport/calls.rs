@@ -96,8 +96,9 @@ struct CallStreamState<C, A> {
 }
 
 impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
-    /// Opens a call stream. `open` must send the batches to the server and return the stream of response messages, each
-    /// a list of tagged responses. Must be called within a tokio runtime.
+    /// Opens a stream that multiplexes many calls. The function `open` receives the outgoing batches of calls and must
+    /// start the gRPC stream that sends them. It returns the incoming messages, each a list of responses paired with
+    /// the numeric tags of their calls. Must be called within a tokio runtime.
     pub fn open<F, S>(rules: Rules, open: impl FnOnce(Batches<C, A>) -> F) -> Self
     where
         F: Future<Output = Result<S, Status>> + Send + 'static,
@@ -127,7 +128,8 @@ impl<C: Send + 'static, A: Send + 'static> CallStream<C, A> {
         Self(shared)
     }
 
-    /// Queues a call. `call` receives the call's tag and returns the call with its size in bytes.
+    /// Queues a call for sending, and returns a receiver for its response. The function `call` builds the call from the
+    /// numeric tag that will match it to its response, and also returns its size in bytes.
     ///
     /// # Errors
     /// Returns the error from `call`.

@@ -231,9 +231,9 @@ pub fn connect(endpoint: &Endpoint, dialer: Option<&Dialer>, connect_timeout: Du
     connect_with_guard(endpoint, dialer, connect_timeout, || ())
 }
 
-/// Like [`connect`], but calls `guard` for every connection that the channel opens, and drops the result when that
-/// connection closes. A channel reconnects silently, so this is how its owner learns that a different process may be
-/// listening.
+/// Creates a channel like [`connect`], and lets the caller observe its reconnections. `guard` is called for each new
+/// connection, and the value that it returns is dropped when that connection closes. This tells the caller that a
+/// different process may now be listening at the endpoint.
 pub fn connect_with_guard<G: Send + Unpin + 'static>(
     endpoint: &Endpoint,
     dialer: Option<&Dialer>,

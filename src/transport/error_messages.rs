@@ -7,7 +7,8 @@ use std::time::{Duration, SystemTime};
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error, InvalidMessage};
 
-/// Returns a human-readable description of a failed TLS handshake, in which "it" refers to the peer.
+/// Describes a failed TLS handshake for users. The text calls the peer "it", as in "it did not present a certificate",
+/// so the caller should name the peer first.
 pub(crate) fn describe_handshake_error(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(problem) => describe_certificate_error(problem),

@@ -91,8 +91,8 @@ impl<T: Send + Sync + 'static> ReloadingFiles<T> {
         self.reload_state.lock().problem.clone()
     }
 
-    /// Returns `true` if a reload is due, and restarts the interval so that concurrent callers do not wait for that
-    /// reload.
+    /// Returns `true` if it is time to check the files for changes. In that case it also restarts the interval, so that
+    /// only one of several concurrent callers does the reload and the others need not wait for it.
     fn is_reload_due(&self) -> bool {
         let mut reload_state = self.reload_state.lock();
         let is_due = !self.paths.is_empty() && reload_state.at.elapsed() >= RELOAD_INTERVAL;
@@ -149,8 +149,8 @@ impl ReplicaFiles {
         })
     }
 
-    /// Parses and validates a replica's certificate, key and trusted CAs. `previous` is the certificate chain currently
-    /// in use.
+    /// Parses and validates a replica's certificate, key and trusted CAs, which `contents` holds in that order. The
+    /// certificate must be valid for `name`. On a reload, `previous` is the certificate chain currently in use.
     ///
     /// A certificate that the other replicas would reject is an error, unless the only problem is its dates. Clocks may
     /// be wrong, and a running replica can report the problem better than one that does not start.
@@ -226,8 +226,8 @@ pub(crate) fn trusted_cas(content: &PemFile) -> Result<RootCertStore, TlsError> 
     ))
 }
 
-/// Checks that the certificate chain `new` may replace the one in use. A certificate that is not valid yet is held back
-/// until it is.
+/// Checks that the reloaded certificate chain `new` may replace the one in use (`previous`). This keeps a working
+/// certificate in use until its replacement becomes valid. `cert` is the file to name in the error.
 ///
 /// # Errors
 /// Fails if the chain in use is currently valid and the new one is not.

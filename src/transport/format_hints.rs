@@ -10,8 +10,9 @@ pub(crate) fn is_pem(bytes: &[u8]) -> bool {
     [&b"-----BEGIN "[..], BEGIN_IN_BASE64].iter().any(|begin| bytes.windows(begin.len()).any(|part| part == *begin))
 }
 
-/// Returns a message that explains why a file lacks the `wanted` certificate or private key. `labels` are the labels of
-/// its PEM sections.
+/// Builds the error message for a file that lacks the expected certificate or private key, saying what it contains
+/// instead. `wanted` names the expected item, and `labels` are the types of the file's PEM sections, such as
+/// `PUBLIC KEY`.
 pub(crate) fn explain_missing_pem(path: &Path, bytes: &[u8], labels: &[&str], wanted: &str) -> String {
     let file = path.display();
     let is_key = wanted.ends_with("key");

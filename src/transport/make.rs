@@ -203,8 +203,8 @@ pub fn describe(path: &Path) -> Result<Vec<Description>, TlsError> {
     describe_certificates(&PemFile::read(path)?)
 }
 
-/// Returns the validity period of the certificate, in `chain` or `cas`, whose expiry will make peers stop accepting
-/// `chain`.
+/// Finds out when peers will stop accepting the certificate chain `chain`. Returns the validity period of the first
+/// certificate to expire among those needed to verify it, which may be one of the trusted CAs in `cas`.
 ///
 /// Peers look for a path from the chain's first certificate to a CA that they trust, which may be one of `cas` or one
 /// that is unknown here. Certificates off that path are ignored, such as an old cross-signature for a CA that peers now
@@ -274,7 +274,9 @@ pub fn check_text(name: &Path, cert: &str, key: &str, ca: &str) -> Result<(), Tl
     check_contents(&cert, Some(&key), Some(Ok(ca)))
 }
 
-/// Implements [`check`]. An error from reading the CA is reported only if the certificate needs a CA.
+/// Does the work of [`check`] on files that have already been read: checks the dates of the certificate in `content`,
+/// and that it matches `key` and `ca` if they are given. If the certificate is self-signed or is itself a CA, `ca` is
+/// ignored, even if reading it failed.
 fn check_contents(
     content: &PemFile,
     key: Option<&PemFile>,

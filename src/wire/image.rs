@@ -109,7 +109,8 @@ impl ImageName {
         allowed_images.iter().any(|entry| entry == ANY_IMAGE || path.starts_with(&format!("{entry}/")))
     }
 
-    /// Returns the value of the job label `image`, such as `python-3.12-3f2a9c`. Labels cannot hold a whole name.
+    /// Returns a short form of the image's name for the job label `image`, such as `python-3.12-3f2a9c`. It ends in a
+    /// hash of the full name, which is not itself a valid label value.
     pub fn label_value(&self) -> String {
         let last = self.repository.rsplit('/').next().unwrap_or_default();
         let mut text = self.tag.as_ref().map_or_else(|| last.to_owned(), |tag| format!("{last}-{tag}"));

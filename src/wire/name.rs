@@ -163,7 +163,8 @@ pub fn worker_name(worker: &WorkerId) -> String {
     ["pools/", worker.pool.as_str(), "/workers/", &worker.name].concat()
 }
 
-/// Formats a return's resource name, `pools/{pool}/workers/{worker}/returns/{return}`.
+/// Formats the resource name of the record of a worker being given back and cleaned:
+/// `pools/{pool}/workers/{worker}/returns/{return}`. `token` is the record's ID.
 pub fn return_name(worker: &WorkerId, token: Token) -> String {
     format!("{}/returns/{token}", worker_name(worker))
 }

@@ -31,8 +31,8 @@ pub fn expand<E>(text: &str, mut value_of: impl FnMut(&str) -> Result<String, E>
     Ok(expanded + rest)
 }
 
-/// Overwrites each valid placeholder with letters, so that the text around it can be validated or split. The result has
-/// the same length as `text`.
+/// Overwrites each valid `{annotation.NAME}` placeholder with `x` characters, so that the text around it can be
+/// validated or split. The result has the same length as `text`.
 pub fn mask(text: &str) -> String {
     let Ok(masked) = expand::<Infallible>(text, |name| {
         let placeholder = format!("{OPENING}{name}}}");

@@ -10,7 +10,8 @@ use std::borrow::Cow;
 const PREFIX: &str = "remuda_";
 /// The shortest run of characters that counts as a secret, or as a part of one that was cut off.
 const MIN_SECRET_LENGTH: usize = 16;
-/// The longest text between the prefix and the secret, which is the name of an agent's account.
+/// The maximum number of characters between an access token's `remuda_` prefix and its secret. That part holds the
+/// account name, and agents' accounts have the longest names.
 const MAX_NAME_LENGTH: usize = 80;
 
 /// Replaces the secret part of each token, invite and bundle in `text` with `[redacted]`.
@@ -31,20 +32,23 @@ pub fn redact_secrets(text: &str) -> Cow<'_, str> {
     Cow::Owned(redacted)
 }
 
-/// Returns the text around the payload of an invite or bundle, given the text after its [`PREFIX`].
+/// Finds the secret payload of an invite or bundle (the credentials for joining a cluster), and returns the text before
+/// and after it. `text` starts just after the [`PREFIX`]. Returns `None` if it is neither.
 fn split_at_payload(text: &str) -> Option<(&str, &str)> {
     let kind = ["invite_v", "bundle_v"].into_iter().find(|kind| text.starts_with(kind))?;
     split_at_run(text, kind.len(), |c| c.is_ascii_alphanumeric() || "+/.".contains(c))
 }
 
-/// Returns the text around the secret of an access token, given the text after its [`PREFIX`].
+/// Finds the secret of an access token, and returns the text before and after it. `text` starts just after the
+/// [`PREFIX`]. Returns `None` if there is no secret.
 fn split_at_token_secret(text: &str) -> Option<(&str, &str)> {
     let name = text.char_indices().take(MAX_NAME_LENGTH).take_while(|(_, c)| !c.is_whitespace());
     let separators = name.filter(|(_, c)| *c == '_');
     separators.filter_map(|(at, _)| split_at_run(text, at + 1, |c| c.is_ascii_hexdigit())).last()
 }
 
-/// Returns the text around the run of matching characters at `start`, if that run is long enough to be a secret.
+/// Finds the consecutive characters from the byte offset `start` that satisfy `matches`, and returns the text before
+/// and after them. Returns `None` if there are too few of them to be a secret.
 fn split_at_run(text: &str, start: usize, matches: fn(char) -> bool) -> Option<(&str, &str)> {
     let (before, rest) = text.split_at(start);
     let after = rest.trim_start_matches(matches);

@@ -3,7 +3,7 @@
 
 use crate::v1::{Waiter, WorkerCounts};
 
-/// The key of the explanation in the metadata of `NO_AVAILABLE_WORKER` and `WAITER_EXPIRED`.
+/// The metadata key under which the errors `NO_AVAILABLE_WORKER` and `WAITER_EXPIRED` explain why a job got no worker.
 pub const WHY_FACT: &str = "why";
 
 /// Explains why a job is waiting, such as `place 3, about 2 min. 44 in use, 2 in Maintenance`, followed by any delay
@@ -64,7 +64,8 @@ pub fn total_workers(counts: &WorkerCounts) -> u32 {
     counts.available + counts.busy + counts.cleaning + counts.ready + counts.maintenance + counts.lost
 }
 
-/// Lists the nonzero counts by state. `available` describes the Available workers.
+/// Formats the number of workers in each state, such as `44 in use, 2 in Maintenance`, leaving out zeros. `available`
+/// is the phrase to put after the number of Available workers.
 fn format_state_counts(counts: &WorkerCounts, available: &str) -> String {
     let named = [
         (counts.available, available),

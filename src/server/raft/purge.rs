@@ -82,7 +82,8 @@ impl PurgePolicy {
         SnapshotTransfer { policy: Arc::clone(self), number }
     }
 
-    /// Returns the highest index that may be purged, given that the newest snapshot covers the log up to `covered`.
+    /// Returns the highest index up to which the Raft log may be purged. `covered` is the last index that the newest
+    /// snapshot includes, and `last_log` is the last index in the log.
     ///
     /// `acknowledged` returns a follower's last acknowledged index, or `None` if it does not follow this replica.
     pub fn last_given_up(
@@ -121,8 +122,8 @@ pub struct SnapshotTransfer {
 }
 
 impl SnapshotTransfer {
-    /// Records that the follower has installed the snapshot. Entries are retained until it reaches the current end of
-    /// the log.
+    /// Records that the follower has installed the snapshot. The log entries after the snapshot are retained until the
+    /// follower has caught up to where the log ends now.
     pub fn installed(self) {
         let mut followers = self.policy.followers.lock();
         let last_log = followers.last_log;

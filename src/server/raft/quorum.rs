@@ -79,8 +79,8 @@ impl Answers {
         newest.get(&follower).filter(|sent| sent.term == term).map(|sent| sent.at.elapsed())
     }
 
-    /// Returns the latest time at which a quorum is known to have followed `leader` in `term`, or `None` if no quorum
-    /// has yet.
+    /// Returns the latest time at which a quorum is known to have accepted `leader` as the leader of `term`, based on
+    /// when the requests that they acknowledged were sent. Returns `None` if no quorum has responded yet.
     pub fn followed_at(&self, leader: ReplicaId, term: u64, membership: &StoredMembership) -> Option<Instant> {
         let newest = self.newest.lock();
         let now = Instant::now();
@@ -137,12 +137,12 @@ impl Answers {
         count > membership.voter_ids().count() / 2
     }
 
-    /// Passes a follower's request on to the subscribers of [`Answers::handover_requests`].
+    /// Passes a follower's request to take over leadership on to the subscribers of [`Answers::handover_requests`].
     pub(super) fn request_handover(&self, request: HandoverRequest) {
         self.handover.send_replace(Some(request));
     }
 
-    /// Subscribes to the followers' requests to take over.
+    /// Subscribes to the requests in which followers ask this leader to transfer leadership to them.
     pub(super) fn handover_requests(&self) -> watch::Receiver<Option<HandoverRequest>> {
         self.handover.subscribe()
     }

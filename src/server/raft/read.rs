@@ -36,7 +36,8 @@ pub struct ReadIndex {
 }
 
 impl ReadIndex {
-    /// Spawns the task that calls `ask` once per batch of reads. The task exits when the last handle is dropped.
+    /// Spawns the task that batches linearizable reads. It calls `ask` once per batch to confirm leadership with a
+    /// quorum, and exits when the last handle is dropped.
     pub fn start(ask: impl Fn() -> BoxFuture<'static, ReadConfirmation> + Send + 'static) -> ReadIndex {
         let (readers, queue) = mpsc::channel(MAX_WAITING_READS);
         tokio::spawn(run(ask, queue));

@@ -39,7 +39,8 @@ use crate::raft_runtime::spawn_blocking;
 /// The initial delay between rounds of asking the peers. It is short because the first election waits for the replicas
 /// to find each other.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(25);
-/// The upper limit for the delay between rounds, which doubles each time.
+/// The longest delay between a starting replica's rounds of asking its peers about the cluster. The delay doubles after
+/// each round until it reaches this limit.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a replica that is about to create a single-replica cluster first listens for calls from an existing
 /// cluster. Leaders and candidates call a missing member at least once a second.
@@ -125,8 +126,9 @@ pub(super) struct RoleResolver<'a> {
 }
 
 impl RoleResolver<'_> {
-    /// Waits until the replica may run, and returns its opened data. Also returns the initial members if this replica
-    /// must initialize the cluster.
+    /// Opens the data directory, and asks the peers until it is clear whether this replica resumes its membership,
+    /// joins a cluster or creates one. Returns the opened directory and, if it must create the cluster, the initial
+    /// members.
     ///
     /// # Errors
     /// See [`StartError`].
@@ -191,9 +193,9 @@ impl RoleResolver<'_> {
         }
     }
 
-    /// Postpones the creation of a single-replica cluster while an existing cluster may still call. That cluster may
-    /// have grown since the settings were written. A replica on loopback does not wait, so that development clusters
-    /// start at once.
+    /// Turns a decision to create a single-replica cluster into a decision to wait, until no other replica has called
+    /// for a few seconds. The settings may be outdated, and this address may belong to a member of a cluster that has
+    /// since grown. A replica on loopback does not wait, so that development clusters start at once.
     fn delay_sole_founder(&self, decision: Decision) -> Decision {
         let is_sole_founder = matches!(&decision, Decision::Initialize(_, members) if members.len() == 1);
         let is_reachable = !self.settings.peer_listen.ip().is_loopback();
@@ -212,8 +214,9 @@ impl RoleResolver<'_> {
         self.me.store(Arc::new(me));
     }
 
-    /// Returns the peer endpoints to ask. If this replica does not know its id, its own endpoint is included so that it
-    /// can recognize itself. If the settings list only one replica, recent callers are asked too.
+    /// Returns the peer endpoints that this starting replica asks about the cluster, which are those in the settings.
+    /// Its own endpoint is included only if it does not know its id, so that it can recognize itself. If the settings
+    /// list only one replica, the replicas that recently called this one are asked too.
     fn endpoints(&self) -> impl Iterator<Item = String> {
         let own = self.founders.own.map(|_| self.settings.peer_advertise.as_str());
         let listed = self.founders.endpoints.values().filter(move |endpoint| Some(endpoint.as_str()) != own).cloned();
@@ -254,7 +257,7 @@ impl RoleResolver<'_> {
     }
 }
 
-/// Closes the databases and recreates the data directory with `make`.
+/// Closes the databases, and then calls `make` on a blocking thread to replace the data directory with a new one.
 async fn recreate_data_dir(
     opened: OpenedDataDir,
     make: impl FnOnce(DataDir) -> Result<DataDir, DataDirError> + Send + 'static,

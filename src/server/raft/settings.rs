@@ -101,8 +101,8 @@ impl Timing {
         (self.election_min / 2).max(self.heartbeat * 5)
     }
 
-    /// Returns how long a leader waits for acknowledgements before it gives up on its quorum, or on a stream to a
-    /// follower.
+    /// Returns how long a leader waits for its followers to acknowledge a request. After this time, it considers its
+    /// quorum lost, or gives up on the replication stream to a follower that has not responded.
     pub(super) fn acknowledgement_timeout(self) -> Duration {
         self.election_max.max(self.failover_timeout() * 2)
     }

@@ -205,8 +205,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Loads the members whose calls this replica accepts. They are read from the log, because the state on disk may be
-    /// older.
+    /// Loads the cluster's membership, which determines whose peer calls this replica accepts. It is taken from the
+    /// Raft log, because the state database may hold an older one.
     async fn load_members_from_log(&self) -> Result<(), StartError> {
         let effective = self.read_raft_state(|state| state.membership_state.effective().membership().clone());
         let effective = effective.await.map_err(|error| StartError::Raft(error.to_string()))?;

@@ -98,7 +98,8 @@ impl Node {
         Ok(None)
     }
 
-    /// Tells the voter `to` to take over from this leader of `term`, and returns the next leader.
+    /// Transfers leadership from this replica, the leader of `term`, to the voter `to`. Waits until a later term has a
+    /// leader and returns that leader, which may differ from `to`.
     pub(super) async fn hand_over(&self, to: u64, term: u64, deadline: Instant) -> Result<ReplicaId, TransferError> {
         tracing::info!(to, term, "handing leadership over");
         let started = self.raft().trigger().transfer_leader(to).await;
@@ -149,8 +150,8 @@ impl Node {
         self.voters().into_iter().filter(|id| *id != self.replica_id()).map(|id| id.0).collect()
     }
 
-    /// Chooses the voter to transfer to: `wanted`, which may already be the leader, or else the most up-to-date other
-    /// voter.
+    /// Chooses the target of a leadership transfer. If `wanted` is given, it is returned as long as it is a voter, even
+    /// if it already leads. Otherwise this picks the most up-to-date other voter, preferring those that respond.
     fn choose_successor(&self, wanted: Option<u64>) -> Result<u64, TransferError> {
         if let Some(wanted) = wanted {
             return self.voters().contains(&ReplicaId(wanted)).then_some(wanted).ok_or(TransferError::NoVoter(wanted));
@@ -202,8 +203,9 @@ impl Node {
     }
 }
 
-/// Returns the voter with the longest log, preferring those that respond. In an idle cluster, a replica that has just
-/// died has the whole log too.
+/// Picks the best new leader from `others`, whose items are (is responding, last replicated log id, replica id).
+/// Responding counts more than having the longest log, because in an idle cluster a replica that has just died has the
+/// whole log too.
 fn best_successor(others: impl Iterator<Item = (bool, Option<LogId>, u64)>) -> Option<u64> {
     others.max().map(|(.., id)| id)
 }

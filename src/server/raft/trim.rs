@@ -104,8 +104,9 @@ impl LogTrimmer {
         by_count.max(by_size.min(policy.purge_limit_for_followers()))
     }
 
-    /// Returns the current size limit of the Raft log in bytes. This is `raft.log_max_bytes`, but at most half of the
-    /// disk space that the log could use without touching the disk reserve.
+    /// Returns the current size limit of the Raft log in bytes, which is normally `raft.log_max_bytes`. If disk space
+    /// is short, the limit drops to half of the space that the log could occupy while leaving
+    /// `storage.disk_reserve_bytes` free.
     fn size_limit(&self) -> u64 {
         if self.node.disk_is_low() {
             return MIN_LOG_BYTES;

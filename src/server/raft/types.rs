@@ -107,7 +107,8 @@ pub struct Answer {
     pub term: u64,
     /// One result per command; empty for blank and membership entries.
     pub results: Vec<Result<Outcome, Refusal>>,
-    /// For each retried command, keyed by its position, the revision at which its result was first produced.
+    /// The commands in this entry that were retries of earlier requests. Maps each one's index in the entry to the
+    /// revision at which the original request produced its result.
     pub repeated: BTreeMap<u32, Revision>,
 }
 

@@ -32,7 +32,7 @@ use crate::failpoint;
 
 /// The name of the replica's directory within the data directory.
 pub(super) const REPLICA_DIR: &str = "replica";
-/// The name under which a recovery keeps the replica's previous directory.
+/// The name to which a replica's old directory is moved when disaster recovery replaces it with a rebuilt one.
 pub(super) const PRE_RECOVERY_DIR: &str = "replica.before-recover";
 
 /// The source from which a replica's directory is built.
@@ -49,7 +49,8 @@ pub(super) enum DataSource {
 impl DataSource {
     const ALL: [DataSource; 3] = [DataSource::Nothing, DataSource::Backup, DataSource::Survivor];
 
-    /// Returns the temporary path at which a directory of this origin is built.
+    /// Returns the temporary path, inside the data directory `root`, at which a replica's directory is built from this
+    /// source.
     pub(super) fn path(self, root: &Path) -> PathBuf {
         root.join(match self {
             DataSource::Nothing => "replica.making",
@@ -172,7 +173,8 @@ pub(super) fn remove_unfinished(root: &Path) -> io::Result<()> {
     leftovers.try_for_each(fs::remove_dir_all)
 }
 
-/// Completes a recovery that was killed after moving the old directory aside but before moving the new one into place.
+/// Moves a rebuilt replica directory into place if disaster recovery was killed halfway through swapping it with the
+/// old one. Does nothing otherwise.
 pub(super) fn finish_interrupted_recovery(root: &Path) -> io::Result<()> {
     let is_interrupted = !root.join(REPLICA_DIR).exists() && root.join(PRE_RECOVERY_DIR).exists();
     let new_dir = DataSource::Survivor.path(root);

@@ -40,7 +40,8 @@ impl Node {
         join_all(levels).await.into_iter().collect()
     }
 
-    /// Asks a member for its highest feature level, retrying until the time `until`.
+    /// Asks the member `id` for the highest feature level (version of the replicated command set) that it supports,
+    /// retrying until the time `until`.
     async fn poll_max_feature_level(&self, id: u64, until: Instant) -> Result<u32, String> {
         if id == self.replica_id().0 {
             return Ok(FEATURE_LEVEL);
@@ -55,7 +56,8 @@ impl Node {
         }
     }
 
-    /// Asks a member once for its highest feature level. This uses `Identify`, which a starting replica also serves.
+    /// Asks the member `id` once for the highest feature level (version of the replicated command set) that it
+    /// supports. This uses the `Identify` call, which a replica serves even while it is starting.
     async fn request_max_feature_level(&self, id: u64) -> Result<u32, String> {
         let (mut client, caller) = self.peer_client(id)?;
         let store_id = caller.callee_store_id.clone();

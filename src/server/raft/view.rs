@@ -30,7 +30,7 @@ pub struct AppliedEntry {
     pub frame: Option<Frame>,
     /// The entry's encoded commands and their results.
     pub executed: Option<Arc<EntryCommands>>,
-    /// Whether an earlier run of this replica may already have applied the entry.
+    /// Whether this replica may already have applied the entry before its last restart, and is now replaying it.
     pub again: bool,
 }
 
@@ -41,7 +41,8 @@ pub struct EntryCommands {
     pub frame: Bytes,
     /// One result per command.
     pub results: Vec<Result<Outcome, Refusal>>,
-    /// For each retried command, keyed by its position, the revision at which its result was first produced.
+    /// The commands in this entry that were retries of earlier requests. Maps each one's index in the entry to the
+    /// revision at which the original request produced its result.
     pub repeated: BTreeMap<u32, Revision>,
     /// For each command, the number of events that the entry had produced once that command finished.
     pub ends: Vec<u32>,
@@ -49,8 +50,8 @@ pub struct EntryCommands {
 
 /// A receiver of applied entries. Its methods are called from the apply task and must not block.
 pub trait Sink: Send + Sync + 'static {
-    /// Called after an entry has been applied. Every entry is published once per run of the process, including blank
-    /// entries, which have no events.
+    /// Called after a log entry has been applied, even a blank entry, which has no events. It is called once per entry,
+    /// but entries that are replayed after a restart are passed again.
     fn published(&self, published: AppliedEntry);
 
     /// Called when a snapshot at `revision` replaces the state, and at startup with the loaded revision. The entries up
@@ -63,8 +64,9 @@ pub trait Sink: Send + Sync + 'static {
 
 /// A receiver of the agent heartbeats and waiting acquires that followers relay to the leader.
 pub trait RelaySink: Send + Sync + 'static {
-    /// Handles a `request` that the replica `from` relayed to this replica, the leader of `term`. The node fills in all
-    /// response fields except `ended` and `heartbeat_interval_ms`.
+    /// Handles the agent heartbeats and waiting acquire calls that the follower `from` has relayed to this replica, the
+    /// leader of `term`. An implementation sets only `ended` and `heartbeat_interval_ms` in the response, and the Raft
+    /// node fills in the rest.
     ///
     /// Returns `None` if the receiver is not ready yet or the term is over.
     fn relayed(&self, from: ReplicaId, term: u64, request: peer::RelayRequest) -> Option<peer::RelayResponse>;

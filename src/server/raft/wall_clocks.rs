@@ -121,8 +121,9 @@ impl WallClocks {
         self.settled.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the cluster's time at the moment when this replica's clock shows `wall_ms`. That value is used unchanged
-    /// if it lies within the bounds of the median.
+    /// Returns the wall-clock time that the replicas agree on, in milliseconds since the Unix epoch. `wall_ms` is this
+    /// replica's own clock reading at the instant `now`. The result is that reading, clamped to the range in which the
+    /// median of the voters' clocks is known to lie.
     ///
     /// Returns 0 until the other replicas have been asked, because agents would remember a wrong time for a while.
     pub(super) fn now(&self, wall_ms: u64, now: Instant) -> u64 {

@@ -10,14 +10,15 @@ use tracing::field::Empty;
 use crate::access::Caller;
 use crate::failure::Failure;
 
-/// The log target of the spans and their lines.
+/// The tracing target for the spans of requests and jobs, and for the log lines that report their results.
 const TARGET: &str = "remuda::requests";
 
 fn logs_routine_calls() -> bool {
     tracing::enabled!(target: "remuda::routine", tracing::Level::INFO)
 }
 
-/// Returns the span for a call to the gRPC method at `path`. Its handler adds the job once it has found one.
+/// Returns the tracing span for a call to the gRPC method at `path`. Its `job` field is left for the handler to fill
+/// in. A frequent, cheap call (`is_routine`) gets a span only if logging of routine calls is enabled.
 pub(crate) fn request_span(path: &str, caller: &Caller, is_routine: bool) -> Span {
     if is_routine && !logs_routine_calls() {
         return Span::none();
@@ -41,7 +42,8 @@ impl JobSpans {
         Self(spans.filter_map(|(position, span)| Some((position, span?))).collect())
     }
 
-    /// Logs the result of each command in its span. `result_at` returns the result at a position of the proposal.
+    /// Logs the result of each command in its tracing span, and closes the spans. `result_at` returns the result of the
+    /// command at a given index in the proposed batch.
     pub(crate) fn close<'a>(self, result_at: impl Fn(usize) -> Result<Revision, &'a Failure>) {
         for (position, span) in self.0 {
             span.in_scope(|| match result_at(position) {

@@ -79,8 +79,8 @@ impl AgentService {
         })
     }
 
-    /// Removes workers from `open` whose pools the agent's account does not cover, and returns a refusal for each. This
-    /// keeps one misconfigured worker from blocking the rest.
+    /// Removes from an agent's request to open a session (`open`) the workers in pools that the agent's account may not
+    /// access, and returns a refusal for each. This keeps one misconfigured worker from blocking the rest.
     fn remove_unauthorized_workers(&self, open: &mut OpenSession) -> Vec<v1::SessionWorkerResult> {
         let caller = access::caller();
         let workers = std::mem::take(&mut open.workers).into_iter();
@@ -162,9 +162,10 @@ impl AgentService {
         })
     }
 
-    /// Commits two parts of an agent's heartbeat: which detached jobs have results that nobody has read, and which
-    /// retirements of workers the agent has seen. An agent that is leaving sends them only once, so the response must
-    /// wait for the commit. Otherwise a leader failure could lose them permanently.
+    /// Proposes `reports`, which are commands derived from an agent's heartbeat, and waits for them to commit. They
+    /// record which detached (background) jobs have unread results, and which workers the agent knows to be retired.
+    /// The wait is needed because a departing agent sends this only once, so a leader failure could lose it
+    /// permanently.
     async fn commit_reports(&self, reports: Vec<Proposal>, deadline: Instant) -> Result<(), Failure> {
         if reports.is_empty() {
             return Ok(());
@@ -176,8 +177,9 @@ impl AgentService {
         Ok(())
     }
 
-    /// Returns the commands to propose for updates in an agent's heartbeat that the replicated state lacks: progress in
-    /// cleaning workers, and confirmations of retired workers.
+    /// Builds commands for the information in an agent's heartbeat that the replicated state does not have yet. The
+    /// first result records progress in cleaning workers. The second has one command for each worker whose retirement
+    /// the agent has newly acknowledged.
     fn proposals_from_heartbeat(&self, heartbeat: &Heartbeat) -> (Option<Proposal>, Vec<Proposal>) {
         let (runs, retired) = self.replica.node.read(|state| {
             let runs = heartbeat.progress.iter().filter(|run| {
@@ -197,7 +199,8 @@ impl AgentService {
         (runs.map(Proposal::unmarked), retired.map(Proposal::unmarked).collect())
     }
 
-    /// Returns commands that start a new check of each Available worker for which the agent's heartbeat requests one.
+    /// Builds the commands that clean and health-check Available workers again at their agent's request. An agent asks
+    /// for this in its heartbeat if the root file system for jobs has changed since a worker was last cleaned.
     fn recheck_proposals(&self, heartbeat: &Heartbeat) -> Vec<Proposal> {
         if heartbeat.recheck.is_empty() {
             return Vec::new();
@@ -243,7 +246,8 @@ impl CleaningReport {
         Ok(Self { agent, session: SessionId(request.session), command })
     }
 
-    /// Converts the report to a proposal. Call this immediately before proposing, because it contains a failpoint.
+    /// Converts an agent's cleaning report to a Raft proposal. Call this immediately before proposing, because it
+    /// triggers the failpoint with which tests inject a fault at that moment.
     fn proposal(self) -> Proposal {
         failpoint::hit("report.before_propose");
         Proposal::unmarked(self.command)

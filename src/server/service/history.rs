@@ -64,8 +64,8 @@ pub(super) async fn read_state_history(
     Ok(v1::GetWorkerHistoryResponse { header: Some(replica.read_header(point, shown)?), parts })
 }
 
-/// Returns the state that the worker was in before the cleaning that `row` records, and how long that state lasted.
-/// Returns `None` if the event is no longer stored.
+/// Returns the state that a worker was in before the cleaning that `row` records, and how long that state lasted. This
+/// is read from the event that started the cleaning, so the result is `None` if that event is no longer stored.
 async fn state_before_return(rows: &Rows, row: &ReturnRow) -> Result<Option<(StateKind, Millis)>, Failure> {
     let value = rows.get(row::events_key(row.began.revision)).await.map_err(Failure::unreadable)?;
     let events = value.map(|value| row::decode_events(&value)).transpose().map_err(Failure::unreadable)?;

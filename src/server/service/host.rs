@@ -62,9 +62,10 @@ impl HostService {
         Ok(v1::ListHostsResponse { header: Some(self.replica.read_header(point, revision)?), ..response })
     }
 
-    /// Records that a controller is managing the pool's hosts, if the caller is a controller. An account with the
-    /// `hosts` role always counts as one. An admin counts only if its request describes the hosts that it would add
-    /// (`describes_hosts`), which controllers of release 0.3.0 do not do.
+    /// Records that the pool has an active host controller (an external program that creates and deletes its machines),
+    /// if the caller is one. An account with the `hosts` role always counts as a controller. An admin counts only if
+    /// its request describes the hosts that it would add (`describes_hosts`), which controllers of release 0.3.0 do not
+    /// do.
     fn record_controller(&self, pool: &PoolId, describes_hosts: bool, deadline: Instant) {
         let node = &self.replica.node;
         let command = node.read(|state| match access::caller().role(state)? {

@@ -132,8 +132,9 @@ pub(super) async fn find_job(
     Ok((node.read(|state| ended_job_to_proto(state, return_id, &job)), job.granted_in))
 }
 
-/// Finds the finished job whose lease had the fencing token `epoch`, and the id of the worker's return that ended it.
-/// That is the worker's first return with a higher token.
+/// Finds the ended job whose lease on `worker` had the fencing token `epoch`. The result includes the ID of its return
+/// record, which describes the worker's cleaning after the job. Those IDs are fencing tokens too, so this is the
+/// worker's first record with an ID above `epoch`.
 async fn find_ended_job(rows: &Rows, worker: &WorkerId, epoch: Token) -> Result<Option<(Token, EndedJob)>, Failure> {
     let from = row::return_key(worker, epoch);
     let until = row::return_key(worker, Token(u64::MAX));
@@ -199,7 +200,8 @@ async fn list(
     Ok(v1::ListEndedJobsResponse { header, jobs, next_page_token: replica.pages.next_token(&page, last) })
 }
 
-/// Returns the storage keys of the next ended jobs that may match `filter`. `after` is empty at the start of a list.
+/// Returns the database keys of the next batch of ended jobs that may match `filter`, newest first. `after` is the last
+/// key of the previous batch, or empty for the first batch.
 fn job_keys_after(replica: &Replica, filter: EndedJobFilter<'_>, after: &[u8]) -> Vec<Vec<u8>> {
     let before = row::ended_job_return_id(after).unwrap_or(Token(u64::MAX));
     let return_ids = replica.node.read(|state| state.find_ended_jobs(filter, before, ROWS_PER_LOOKUP));
@@ -292,8 +294,9 @@ async fn visit(
     Ok(v1::VisitJobResponse { header, secret: secret.to_vec(), job: Some(job) })
 }
 
-/// Returns `true` if the caller presented the token in `access.owner_token_file`. The account's name is not enough,
-/// because anyone can replace an account while accounts are not required.
+/// Returns `true` if the caller authenticated with the access token that is stored in the file
+/// `access.owner_token_file`. Comparing account names would not be enough, because anyone can replace an account while
+/// authentication is optional.
 async fn is_owner(replica: &Replica, caller: &Proposer) -> bool {
     let Some(path) = &replica.settings.access.owner_token_file else { return false };
     let text = tokio::fs::read_to_string(path).await;

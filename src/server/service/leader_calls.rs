@@ -44,7 +44,7 @@ pub(crate) fn serve_peers(replica: &Arc<Replica>) {
     }));
 }
 
-/// Makes a call on the leader, which may be this replica.
+/// Runs an administrative call on the leader, forwarding it there if this replica is a follower.
 ///
 /// # Errors
 /// Returns the leader's error, or `NO_LEADER` if no leader responds.

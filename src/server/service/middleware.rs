@@ -101,8 +101,10 @@ impl Party {
         }
     }
 
-    /// Marks the connection as authenticated if `caller` qualifies. `succeeded` is `false` if the call has only been
-    /// authorized so far. Fails if the caller has too many connections, in which case this one can still be evicted.
+    /// Protects the connection from eviction once `caller` has proved who it is, and counts it against the caller's
+    /// connection quota. A caller without an account does so by making a successful call with a lease secret, so
+    /// `succeeded` says whether the call has already succeeded. Fails if the quota is used up, which leaves the
+    /// connection unprotected.
     fn mark_authenticated(&self, replica: &Replica, caller: &Caller, succeeded: bool) -> Result<(), Failure> {
         if let Some(newcomer) = &self.newcomer
             && self.share.get().is_none()
@@ -115,8 +117,8 @@ impl Party {
         Ok(())
     }
 
-    /// Admits an authorized call, unless its connection exceeds the caller's quota. Calls that keep leases and sessions
-    /// alive are served even then.
+    /// Decides whether to serve an authorized call. It is refused if this connection would put the caller over its
+    /// connection quota. Calls that keep leases and agent sessions alive are exempt.
     fn admit(&self, replica: &Replica, caller: Arc<Caller>, method: &str) -> Result<Arc<Caller>, Refused> {
         match self.mark_authenticated(replica, &caller, false) {
             Err(failure) if CallClass::of(method) != CallClass::Upkeep => Err(failure.into()),

@@ -37,13 +37,13 @@ const MAX_UPDATE_ATTEMPTS: u32 = 5;
 const MAX_POOLS: usize = 10_000;
 /// The number of rows read from storage at a time. It is small because one pool's row may take several megabytes.
 const ROWS_PER_SCAN: usize = 20;
-/// A settings version that no pool has, since versions (generations) start at 1. An update that is conditional on it
-/// changes nothing, and only fetches the recorded result of an earlier request.
+/// A version number (generation) that no pool's settings have, since versions start at 1. An update that requires this
+/// version can never take effect, so it is a safe way to fetch the recorded result of an earlier attempt.
 const NEVER_MATCHING_GENERATION: u64 = 0;
 
-/// Turns on the suspension of health probes in `spec`, because every pool behaves that way until the cluster is
-/// upgraded to feature level 4. If the request explicitly turns it off, `spec` is left as it is, and the caller is told
-/// that the upgrade is unfinished.
+/// Adapts a pool's settings to a cluster below feature level 4, which always suspends health probes that fail on many
+/// workers. That behavior is turned on in `spec`, unless the client's `requested` settings set `suspend_probes`
+/// explicitly. A client that turns it off is later told that the upgrade is unfinished.
 fn with_legacy_probe_suspension(mut spec: PoolSpec, requested: Option<&v1::PoolSpec>) -> PoolSpec {
     if requested.and_then(|requested| requested.breaker?.suspend_probes).is_none() {
         spec.failure_options.never_suspend_probes = false;
@@ -221,7 +221,8 @@ impl PoolService {
         }
     }
 
-    /// Builds the response to an update with `validate_only`.
+    /// Builds the response to a dry run of `UpdatePool` (`validate_only`), which shows the pool with the new settings
+    /// `spec`. Fails unless `presented` is the current version of the pool's settings.
     fn preview_update(
         &self,
         update: &Update,

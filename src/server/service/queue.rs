@@ -68,7 +68,8 @@ pub(super) async fn list_waiting_acquires(
     })
 }
 
-/// Copies the queue of one pool, or those of all the caller's pools.
+/// Returns a sorted copy of the acquire requests that are waiting for workers. It covers the pool that `parent` names,
+/// or else all pools that the caller may access.
 fn copy_queues(replica: &Replica, parent: &Parent) -> QueueCopy {
     let (revision, mut waiting): (_, Vec<Wanting>) = replica.node.read(|state| {
         let waiting = if let Parent::Pool(pool) = parent {

@@ -74,8 +74,8 @@ impl RelayService {
         }
     }
 
-    /// Counts a relayed connection against the limits of the replica, the job and the caller's account. One account may
-    /// use half of the connections that the replica can relay.
+    /// Reserves quota for one connection relayed to the job whose lease has the fencing token `epoch`. There are limits
+    /// per replica, per job and per account. One account may use half of the connections that the replica can relay.
     fn take_permits(&self, epoch: u64) -> Result<(quota::RelayPermit, access::Share), Failure> {
         let limit = auxiliary_connection_limit();
         let permit = self.quota.take(epoch, limit)?;
@@ -121,7 +121,8 @@ impl RelayService {
     }
 }
 
-/// Reads the message that names the job. A stream that ends without one is treated like an empty message.
+/// Reads the first message of a relay stream, which identifies the job whose agent the client wants to reach. Returns
+/// an empty message if the stream ends first.
 async fn read_first_request(requests: &mut RelayRequests, deadline: Instant) -> Result<RelayToAgentRequest, Failure> {
     match tokio::time::timeout_at(deadline.into(), requests.message()).await {
         Ok(Ok(first)) => Ok(first.unwrap_or_default()),
@@ -130,8 +131,8 @@ async fn read_first_request(requests: &mut RelayRequests, deadline: Instant) -> 
     }
 }
 
-/// Finds the job that `proof` names, and checks that it belongs to the caller's pools and team. The agent checks the
-/// proof's secret.
+/// Finds the job that the caller's lease credentials (`proof`) refer to, and checks that the caller may access that
+/// job's pool and team. The secret in the credentials is verified later, by the agent.
 async fn authorize(replica: &Replica, proof: &LeaseProof, deadline: Instant) -> Result<(WorkerId, v1::Job), Failure> {
     let mut found = Violations::default();
     let lease = lease_id_from_proto(&mut found, &proof.worker, proof.epoch);
@@ -148,7 +149,8 @@ async fn authorize(replica: &Replica, proof: &LeaseProof, deadline: Instant) -> 
     Ok((worker, job))
 }
 
-/// Connects to the job's agent, and records for `remuda needs` whether that was possible.
+/// Connects to the job's agent, which must accept the caller's lease credentials (`proof`). Also records whether the
+/// agent was reachable, so that `remuda needs` can show unreachable agents to operators.
 async fn connect(replica: &Replica, worker: &WorkerId, job: &v1::Job, proof: LeaseProof) -> Result<TcpStream, Failure> {
     let (session, now) =
         replica.node.read(|state| (state.worker(worker).and_then(|row| row.session), replica.node.log_time(state)));
@@ -162,7 +164,8 @@ async fn connect(replica: &Replica, worker: &WorkerId, job: &v1::Job, proof: Lea
     result
 }
 
-/// Copies bytes in both directions until either side closes the connection or fails.
+/// Copies bytes in both directions between a client's gRPC stream and the agent's `socket`, until either side closes or
+/// fails. `first` is the data from the client's first message, which has already been read.
 async fn relay(first: Bytes, requests: RelayRequests, socket: &mut TcpStream, responses: &ResponseSender) {
     let (from_agent, to_agent) = socket.split();
     tokio::select! {

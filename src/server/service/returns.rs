@@ -33,13 +33,13 @@ mod limits {
     pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
     /// The number of rows read from storage at a time.
     pub(super) const ROWS_PER_SCAN: usize = 2_000;
-    /// The maximum number of cleaning runs that are read for one return of a worker, including retries and runs that
-    /// replaced an earlier one.
+    /// The maximum number of cleaning attempts that are read when describing what happened after a worker was given
+    /// back. Retries count, as do attempts that replaced an earlier one.
     pub(super) const MAX_CLEANING_RUNS_PER_RETURN: usize = 2_000;
 }
 
-/// Reads the record of one return of a worker. If `wait` is set, first waits up to that long for the worker's cleaning
-/// to end.
+/// Handles `GetReturn`, which reads the record of a worker being given back to its pool and cleaned. If the request
+/// sets `wait`, first waits up to that long for the cleaning to end.
 ///
 /// # Errors
 /// Fails with `RETURN_NOT_FOUND`, or with any error of a read.
@@ -71,8 +71,8 @@ pub async fn get(
     }
 }
 
-/// Waits until the return of `worker` that the fencing token `token` identifies has finished cleaning, or until the
-/// time `until`.
+/// Waits until the cleaning of a worker that was given back has ended, or until the time `until`. `token` is the ID of
+/// that cleaning's record, and `inbox` must be subscribed to the worker's changes.
 async fn wait_for_return_to_end(
     replica: &Replica,
     inbox: &Inbox,
@@ -145,8 +145,8 @@ pub async fn list(
     Ok(v1::ListReturnsResponse { header, returns, next_page_token: replica.pages.next_token(&page, last) })
 }
 
-/// Finds the `count` newest return records whose fencing token is below `before`. Returns their tokens and database
-/// keys, newest first.
+/// Finds the `count` newest return records (cleanings after a lease) of the pools or workers in `parents`, among those
+/// whose ID is below `before`. The IDs are fencing tokens. The result lists each ID and database key, newest first.
 ///
 /// Tokens increase over time, but the rows are sorted by worker. All rows are therefore scanned, and only `count` of
 /// them are kept in memory.
@@ -163,7 +163,8 @@ pub(super) async fn newest_return_keys(
     Ok(newest.into_newest_first())
 }
 
-/// Adds the returns of `parent` whose fencing token is below `before` to `newest`.
+/// Scans the return records (cleanings after a lease) of the pools or worker that `parent` selects. Each record whose
+/// ID is below `before` is added to `newest`.
 async fn scan_returns(rows: &Rows, parent: &Parent, before: u64, newest: &mut NewestReturns) -> Result<(), Failure> {
     let (from, until) = match parent {
         Parent::All => key_range(Table::Return, None),
@@ -188,7 +189,8 @@ async fn scan_returns(rows: &Rows, parent: &Parent, before: u64, newest: &mut Ne
     }
 }
 
-/// Collects the `count` newest of the return records that are added to it. A newer record has a higher fencing token.
+/// Keeps only the `count` newest of the return records (cleanings after a lease) that are added to it. A record's ID is
+/// a fencing token, so a higher one is newer.
 struct NewestReturns {
     count: usize,
     /// A min-heap of the fencing tokens and database keys of return records, so that the oldest is on top.
@@ -217,7 +219,8 @@ impl NewestReturns {
     }
 }
 
-/// Reads the record of one return of a worker, along with the revision that the result reflects.
+/// Reads the record of `worker` being given back and cleaned, whose ID is `token`. Returns it in protobuf form, with
+/// the revision that it reflects.
 async fn read_return_record(
     replica: &Replica,
     rows: &Rows,
@@ -266,8 +269,8 @@ async fn read_return_details(
     Ok((return_to_proto(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now }), shown))
 }
 
-/// Checks whether the log entry `ended`, which ended a return of `worker`, also made the worker Available. If so,
-/// returns that entry's revision and term.
+/// Checks whether `worker` became Available in the same log entry that finished its cleaning. `ended` is that entry's
+/// revision. Returns the entry's revision and term if so, and `None` otherwise.
 async fn find_available_transition(
     rows: &Rows,
     worker: &WorkerId,

@@ -23,7 +23,8 @@ const LEADER_VIEW_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The role that is shown for a member that does not respond.
 const UNREACHABLE: &str = "UNREACHABLE";
 
-/// Returns this replica's view of the cluster, with everything that the leader adds to it if the leader responds.
+/// Returns the cluster's status as this replica sees it, merged with the status that the leader reports. If the leader
+/// does not respond, only this replica's view is returned.
 pub(super) async fn complete_view(replica: &Replica) -> v1::GetClusterStatusResponse {
     let call = Call::Status(v1::GetClusterStatusRequest {});
     let mut own = pin!(own_view(replica));
@@ -41,7 +42,8 @@ pub(super) async fn complete_view(replica: &Replica) -> v1::GetClusterStatusResp
     own
 }
 
-/// Adds the leader's view to a follower's. A problem that either of them sees is kept.
+/// Merges the cluster status that the leader reported into this follower's `own`. Where they disagree about a health
+/// check or a member's reachability, the worse result is kept.
 fn merge_leader_view(own: &mut v1::GetClusterStatusResponse, leader: v1::GetClusterStatusResponse) {
     for member in leader.replicas {
         let Some(known) = own.replicas.iter_mut().find(|known| known.id == member.id) else {

@@ -27,8 +27,8 @@ pub(super) mod limits {
     pub(crate) const MAX_IN_FLIGHT_CALLS: usize = 1_024;
     /// The maximum number of calls in one message.
     pub(crate) const MAX_CALLS_PER_MESSAGE: usize = 1_024;
-    /// The maximum number of acquires that wait for a worker. They do not count as in flight, because returns must
-    /// still get through to free workers for them.
+    /// The maximum number of acquire calls on one stream that may wait for a worker. They do not count toward the limit
+    /// on calls in flight, because they would otherwise block the calls that give workers back.
     pub(crate) const MAX_WAITING_ACQUIRES: usize = 1_024;
 }
 
@@ -46,8 +46,8 @@ pub(super) trait CallStreamHandler: Send + 'static {
     /// Returns the number of calls in `request`.
     fn count(request: &Self::Request) -> usize;
 
-    /// Starts all calls in `request`. The returned futures produce exactly one response per call. They do so by
-    /// `deadline`, except for calls that wait.
+    /// Starts all calls in `request`, and returns futures that produce exactly one response per call. `deadline`
+    /// applies to every call except those that ask to wait, such as an acquire that queues for a worker.
     fn start(&self, request: Self::Request, deadline: Instant) -> Started<Self::CallResponse>;
 
     /// Builds a response message from the responses to individual calls.

@@ -16,8 +16,9 @@ use crate::access::About;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
-/// Raises the cluster's feature level to the highest that any member supports. The members in `without` may be
-/// unreachable.
+/// Finishes a rolling upgrade by raising the cluster's feature level (the version of the replicated command set) to the
+/// highest that any member supports. Every member must confirm that it supports that level. `without` lists the ids of
+/// members to skip if they are unreachable.
 ///
 /// # Errors
 /// Fails with `MEMBER_TOO_OLD`, or with any error of a read or write.
@@ -49,8 +50,9 @@ async fn raise_feature_level(replica: &Replica, deadline: Instant) -> Result<Rev
     }
 }
 
-/// Fails if any member, including this one, may not support the feature level `newest`. The members in `without` may be
-/// unreachable. One that responds with a lower level is never excused, because raising the level would stop it.
+/// Checks that every member, including this one, supports the feature level (command set version) `newest`. `levels`
+/// holds each member's highest level, or the error from asking it. An unreachable member passes only if its id is in
+/// `without`. A member that reports a lower level never passes, because raising the level would stop it.
 fn check_members_support_level(
     levels: &BTreeMap<ReplicaId, Result<u32, String>>,
     newest: u32,

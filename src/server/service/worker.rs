@@ -92,7 +92,8 @@ impl WorkerService {
         Ok(v1::ListWorkersResponse { header, workers, next_page_token: self.replica.pages.next_token(&page, last) })
     }
 
-    /// Retires a worker for an operator, or for its own agent if the request names that agent's session.
+    /// Handles `RetireWorker`, which takes a worker out of service. A request with a session ID is treated as the
+    /// worker's own agent withdrawing it, and any other as an operator action.
     async fn retire(
         &self,
         request: v1::RetireWorkerRequest,

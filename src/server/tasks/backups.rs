@@ -217,7 +217,8 @@ struct BackupDirectory {
     keep: usize,
     /// The number of bytes that must remain free, since the directory may be on the replica's data disk.
     reserve: u64,
-    /// The replica's data directory, which records the mount that the backups belong on.
+    /// The replica's data directory. A file in it records the backup directory's mount point, so that a missing mount
+    /// can be detected.
     data_dir: PathBuf,
 }
 
@@ -257,16 +258,17 @@ impl BackupDirectory {
         name.strip_suffix(&self.writer)?.strip_suffix('-')?.parse().ok()
     }
 
-    /// Returns the revision of a backup from an earlier release. Its name lacks the cluster id, so the archive's
-    /// manifest is read.
+    /// Reads the revision from the manifest of a backup that an earlier release wrote, whose file name lacks the
+    /// cluster id. Returns `None` unless the file is such a backup of `cluster` from this replica.
     fn revision_from_manifest(&self, cluster: &str, name: &str, path: &Path) -> Option<u64> {
         let time = name.strip_prefix(&self.writer)?.strip_prefix('-')?;
         let archive = File::open(path).ok().filter(|_| time.len() == TIMESTAMP_CHARS).map(Archive::open)?.ok()?;
         Some(archive.manifest().revision).filter(|_| archive.manifest().cluster == cluster)
     }
 
-    /// Writes a backup, then deletes the oldest ones beyond `keep`. `changed` is the time of the snapshot's last state
-    /// change.
+    /// Writes `snapshot` to a backup file and returns its path. Then deletes the oldest backups, so that at most
+    /// `self.keep` remain. `changed` is the time of the snapshot's last state change, and becomes the file's
+    /// modification time.
     fn write(&self, snapshot: &SnapshotDir, changed: SystemTime) -> io::Result<PathBuf> {
         let cluster = &snapshot.manifest().cluster;
         let revision = snapshot.manifest().revision;

@@ -25,8 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a diverged leader tries to transfer leadership before it stops anyway.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports each state checksum received from `marks` through the Raft log and compares it with the majority's, until
-/// the node stops.
+/// Checks that this replica's state matches the other replicas', until the node stops. `marks` delivers this replica's
+/// state checksums. Each is published through the Raft log and compared with the majority's, and a mismatch stops the
+/// replica.
 pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
     let mut own: VecDeque<Mark> = VecDeque::new();
     let stopped = node.stopped();
@@ -54,8 +55,8 @@ pub(crate) async fn run(node: Node, mut marks: mpsc::UnboundedReceiver<Mark>) {
     }
 }
 
-/// Describes how this replica's state checksum at the revision of `mark` differs from the majority's. Returns `None` if
-/// it matches or there is no majority yet.
+/// Compares this replica's state checksum at one revision (`mark`) with the checksum that a majority of the replicas
+/// reported, and describes the mismatch. Returns `None` if they match or no majority has reported yet.
 fn describe_divergence(node: &Node, mark: &Mark) -> Option<String> {
     let majority = node.read_blocking(|state| state.reported(mark.revision))?;
     (majority != mark.digest).then(|| {

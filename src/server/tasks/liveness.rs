@@ -196,7 +196,9 @@ impl Liveness {
         }
     }
 
-    /// Runs one tick as the leader. If `report` is true, also records this replica's own open acquires.
+    /// Does the leader's periodic liveness work: responds to queued heartbeats, and proposes to remove expired agent
+    /// sessions and abandoned acquires. If `report` is `true`, also extends the deadlines of the acquire calls that are
+    /// waiting on this replica.
     fn leader_tick(self: &Arc<Self>, node: &Node, term: u64, report: bool) {
         let Some(expired) = self.record.expire(node, term) else { return };
         *self.interval.lock() = self.record.interval();
@@ -255,7 +257,8 @@ impl Liveness {
         });
     }
 
-    /// Runs one tick as a follower. Relays pending heartbeats and, if `report` is true, this replica's open acquires.
+    /// Does a follower's periodic liveness work, which is to relay the queued agent heartbeats to the leader. If
+    /// `report` is `true`, also tells the leader which acquire calls are still waiting on this replica.
     fn follower_tick(self: &Arc<Self>, node: &Node, report: bool) {
         // Only the leader knows which agents are silent.
         self.metrics.set_silent_agents(0);
@@ -345,8 +348,9 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Builds the commands that end `sessions`, split into batches so that no log entry affects many more workers than one
-/// agent may have.
+/// Builds the commands that end the agent `sessions`, in batches that keep each log entry small. The sessions in a
+/// batch together have at most as many workers as a single agent may have. `workers` returns a session's number of
+/// workers.
 fn batch_end_session_commands(sessions: &[SessionId], workers: impl Fn(SessionId) -> usize) -> Vec<Vec<Command>> {
     let mut batches = Vec::<Vec<Command>>::new();
     let mut touched = 0;

@@ -42,9 +42,9 @@ mod limits {
     /// The maximum number of lease renewals in one command, chosen so that the log entry can be replicated within one
     /// batching interval.
     pub(super) const MAX_RENEWALS_PER_COMMAND: usize = 1_000;
-    /// The maximum number of unknown leases in a renewal call that is still proposed to the Raft log unchanged. With
-    /// more, the replica catches up with the leader and refuses them itself. A few are normal: a lease may have just
-    /// ended, or be too new for this replica to know.
+    /// The number of leases in a renewal call that may be unknown to this replica before it stops proposing them to the
+    /// Raft log. Above this limit, it catches up with the leader and refuses the unknown leases itself. A few are
+    /// normal: a lease may have just ended, or be too new for this replica to know.
     pub(super) const MAX_MISSING_LEASES_PROPOSED: usize = 4;
     /// The timeout for committing a batch. Individual callers may give up earlier.
     pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,7 +68,8 @@ pub struct Renewals {
     closing: CancellationToken,
     queue: Mutex<Vec<RenewalRequest>>,
     arrived: Notify,
-    /// The lock that is held from when `queue` is drained until its requests are in the leader's queue.
+    /// The lock that is held while renewals are moved from `queue` to the Raft leader's proposal queue, so that a
+    /// concurrent caller can wait until they have arrived there.
     drain_lock: tokio::sync::Mutex<()>,
 }
 
@@ -193,8 +194,8 @@ impl Renewals {
         self.propose().await.await;
     }
 
-    /// Moves all queued renewals into the leader's queue, first waiting for any concurrent call that is doing the same.
-    /// Returns a future that waits for the results and sends them to the callers.
+    /// Submits all queued lease renewals to Raft, after waiting for any concurrent submission. Returns a future that
+    /// waits for the results and sends them to the callers that requested the renewals.
     pub async fn propose(&self) -> BoxFuture<'static, ()> {
         let _guard = self.drain_lock.lock().await;
         let waiting = std::mem::take(&mut *self.queue.lock());
@@ -240,8 +241,8 @@ fn is_unconfirmed_after_restore(state: &State, renewal: &Renewal) -> bool {
     worker.lease().is_some_and(held)
 }
 
-/// Packs requests into commands of bounded size without splitting any request. Returns the commands and the requests
-/// that each one contains.
+/// Combines the lease renewals of the `waiting` calls into commands of bounded size, keeping each call's renewals in
+/// one command. Returns the commands and, for each command, the calls that it serves.
 fn pack_into_commands(waiting: Vec<RenewalRequest>) -> (Vec<Request>, Vec<Vec<RenewalRequest>>) {
     let mut commands: Vec<Vec<Renewal>> = Vec::new();
     let mut groups: Vec<Vec<RenewalRequest>> = Vec::new();
@@ -275,13 +276,15 @@ pub fn fair_interval(state: &State) -> Millis {
     Millis(state.lease_count() * 1_000 / limits::MAX_RENEWALS_PER_SECOND)
 }
 
-/// Returns how long a holder should wait before renewing a lease that has `granted` left. This is a third of that time,
-/// or `fair` if that is longer, but never more than half.
+/// Returns how long a client should wait before renewing a lease that expires in `granted`. This is normally a third of
+/// that time. It is raised to `paced_interval`, which limits the cluster's total renewal rate, but never beyond half of
+/// `granted`.
 pub fn renew_in(granted: Millis, paced_interval: Millis) -> Millis {
     renew_after(granted).max(paced_interval).min(Millis(granted.0 / 2))
 }
 
-/// Sends each request its share of a command's results. `group` must be in the same order as the command's renewals.
+/// Splits the result of one batched renewal command (`answer`) among the calls in `group`, and sends each call the
+/// results for its own leases. `group` must be in the same order as the command's renewals.
 fn send_renewal_results(group: Vec<RenewalRequest>, answer: Proposed) {
     match answer {
         Ok(Committed { revision, term, ordinal, result: Ok(Outcome::Renewed { results }), first }) => {

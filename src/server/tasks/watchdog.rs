@@ -28,8 +28,9 @@ use crate::raft::{Node, WeakNode};
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a snapshot installation may take before it counts as a stall. The sender gives up after the same time.
 const INSTALL_STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long another voter may be stalled and still count toward a quorum without this replica. It is short because
-/// shared storage stalls all replicas at about the same time.
+/// How long another voter may have been stalled and still count as healthy, when this stalled replica checks whether
+/// the others could form a quorum without it. It is short because shared storage stalls all replicas at about the same
+/// time.
 const PEER_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for asking the other replicas whether they are making progress.
 const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -49,8 +50,8 @@ const DISK_FORECAST_CHECKS: u64 = 4;
 /// because the growing log would soon cause calls to be refused.
 const FOLLOWER_LOG_RESERVE_FACTOR: u64 = 2;
 
-/// Starts the watchdog thread, which runs until `node` stops or the caller's runtime shuts down. Call it from the
-/// runtime that runs `node`.
+/// Starts the watchdog thread, which detects stalls and checks that the disk of `data_dir` has `reserve` bytes free. It
+/// runs until `node` stops or the caller's runtime shuts down. Call this from the runtime that runs `node`.
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned.
@@ -139,7 +140,8 @@ struct ProgressSample {
 }
 
 impl ProgressSample {
-    /// Returns how long `done` has been stuck below `wanted`.
+    /// Records the current value of a progress counter (`done`), and returns how long it has stayed unchanged while
+    /// below its target (`wanted`). Returns zero if it has advanced or reached the target.
     fn stalled_for(&mut self, done: u64, wanted: u64, now: Instant) -> Duration {
         if done >= wanted || done != self.done || self.since.is_none() {
             *self = ProgressSample { done, since: Some(now) };
@@ -147,7 +149,9 @@ impl ProgressSample {
         self.since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
-    /// Like `stalled_for`, but does not count a snapshot installation as a stall until it exceeds its own limit.
+    /// Returns how long the state machine has been stuck at the log index `done` while entries up to `wanted` wait to
+    /// be applied. `installing` is how long a snapshot installation has been running, if there is one. An installation
+    /// counts as a stall only after `INSTALL_STALL_TIMEOUT`.
     fn apply_stalled_for(&mut self, done: u64, wanted: u64, installing: Option<Duration>, now: Instant) -> Duration {
         match installing {
             None => self.stalled_for(done, wanted, now),
@@ -159,7 +163,8 @@ impl ProgressSample {
     }
 }
 
-/// Tries to transfer leadership, then aborts the process. This works even if the runtime is stalled.
+/// Logs that the component named `part` has stalled, tries to transfer leadership, and then aborts the process. The
+/// abort happens even if the runtime is stalled.
 fn abort(node: &Node, runtime: &Handle, part: &'static str) -> ! {
     let (handed_over, waits) = mpsc::channel();
     tracing::error!(

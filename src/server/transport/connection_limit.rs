@@ -28,7 +28,8 @@ pub(crate) struct ClientConnections {
 pub(crate) struct OpenConnection(Gauge);
 
 impl ClientConnections {
-    /// Registers the metrics for the count, the limit and the refusals. `help` completes their descriptions.
+    /// Registers the client port's metrics: open connections, the connection limit and refused connections. `help`
+    /// turns a metric's short description into its full help text.
     pub(crate) fn register(&self, registry: &mut Registry, help: fn(&str) -> String) {
         let open = help("Open connections on the client port");
         registry.register("client_connections", open, self.open.clone());
@@ -53,7 +54,8 @@ impl ClientConnections {
         self.limit.set(i64::try_from(descriptors::connection_limit(MAX_CONNECTIONS)).unwrap_or(i64::MAX));
     }
 
-    /// Counts a new connection, or returns `None` if it must be closed. Only the accept loop may call this.
+    /// Admits a new client connection, and returns a guard that counts it as open. Returns `None` if there is no room,
+    /// in which case the caller must close it. Only the accept loop may call this.
     ///
     /// If the port is full, calls `evict`, which returns `true` if it has told another connection to close.
     pub(crate) async fn admit(&self, evict: impl FnOnce() -> bool) -> Option<OpenConnection> {

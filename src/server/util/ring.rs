@@ -37,7 +37,7 @@ impl<T> Ring<T> {
         *self = Self { floor: revision, ..Self::new(self.items_max, self.size_max) };
     }
 
-    /// Returns the revision above which no item has been evicted.
+    /// Returns the revision after which the buffer is complete. Items at or before it are no longer available.
     pub(crate) fn floor(&self) -> Revision {
         self.floor
     }

@@ -28,7 +28,8 @@ use crate::hub::{Inbox, Key};
 use crate::replica::Replica;
 use crate::util::message_budget::MessageBudget;
 
-/// The usual interval between progress messages on an idle stream. Agents of earlier releases rely on it.
+/// The usual interval between the keepalive (progress) messages that an agent receives while its workers' assignments
+/// do not change. Agents of earlier releases rely on this value.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest interval between progress messages, which bounds how long an agent takes to notice a stalled stream.
 const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,7 +47,8 @@ pub struct AssignmentStream {
     /// The revision up to which all changes have been sent, on this stream or an earlier one.
     sent: Revision,
     first: bool,
-    /// Whether the agent allows progress messages to follow the heartbeat interval.
+    /// Whether the agent accepts less frequent keepalive (progress) messages on this stream when its heartbeat interval
+    /// grows.
     adaptive_progress: bool,
     /// The time by which the agent was promised the next message.
     next_message_due: Instant,
@@ -88,7 +90,8 @@ impl AssignmentStream {
         })
     }
 
-    /// Lets the interval between progress messages grow with the heartbeat interval, if `adaptive_progress` is true.
+    /// Sets whether an idle stream may send its keepalive (progress) messages less often as the agents' heartbeat
+    /// interval grows.
     #[must_use]
     pub(crate) fn with_adaptive_progress(self, adaptive_progress: bool) -> Self {
         Self { adaptive_progress, ..self }
@@ -128,8 +131,8 @@ impl AssignmentStream {
         }
     }
 
-    /// Marks the changed workers as needing to be sent to the agent: those in `keys`, and any others that have had
-    /// events since.
+    /// Stores in `self.unsent` the workers whose assignments must be sent to the agent. They come from the change
+    /// notifications in `keys`, and from any further ones that are waiting in the stream's inbox.
     fn collect_changes(&mut self, mut keys: BTreeSet<Key>) {
         let through = self.replica.hub.head();
         // The inbox now holds every key that changed up to `through`.

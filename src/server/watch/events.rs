@@ -276,8 +276,8 @@ impl EventStream {
         Ok(())
     }
 
-    /// Records that all events up to `revision` have been read. The position never passes `until`, so that the last
-    /// resume token skips nothing.
+    /// Records that all events up to `revision` have been read. The position is capped at the last revision that the
+    /// client asked for, so that a client that resumes from the final token misses no events.
     fn advance_to(&mut self, revision: Revision) {
         let wanted = self.options.until.map_or(revision, |until| until.min(revision));
         self.last_read = self.last_read.max(wanted);
@@ -335,8 +335,9 @@ impl EventStream {
     }
 }
 
-/// Runs `read` once the caller's account may start another expensive read. The read gets its own task, because a stream
-/// is no longer polled when its client stops reading, and would then block the account's other reads.
+/// Runs `read` once the caller's account is below its limit on concurrent expensive reads. The read gets its own task
+/// so that it finishes even if the client stops consuming the stream. Otherwise it would keep its permit and block the
+/// account's other reads.
 async fn read_in_turn<T: Send + 'static>(
     replica: &Replica,
     read: impl Future<Output = T> + Send + 'static,

@@ -46,7 +46,8 @@ mod limits {
     /// The number of bytes of a large log entry that count as one command toward [`MAX_COMMANDS`]. This limits the
     /// buffer to 64 MB.
     pub(super) const BYTES_PER_COMMAND: usize = 3_200;
-    /// The estimated size of an event, or of the result for one lease or worker.
+    /// The estimated memory use in bytes of one event, or of a command's result for one lease or worker. It is used to
+    /// estimate the size of a buffered log entry.
     pub(super) const BYTES_PER_ITEM: usize = 256;
     /// The maximum number of entries read from the ledger at a time.
     pub(super) const ENTRIES_PER_READ: usize = 64;
@@ -74,8 +75,8 @@ impl Ledger {
         self.0.lock().restart(revision);
     }
 
-    /// Returns consecutive entries from the revision `next`, or an empty list if there are none yet. If `next` is too
-    /// old, the error holds the revision after which the ledger begins.
+    /// Returns a batch of buffered log entries starting at the revision `next`, or an empty list if there are none yet.
+    /// If `next` is no longer buffered, the error holds the revision after which the buffer begins.
     fn since(&self, next: Revision) -> Result<Vec<AppliedEntry>, Revision> {
         let kept = self.0.lock();
         if next <= kept.floor() {
@@ -179,8 +180,9 @@ impl LogStream {
         Ok(())
     }
 
-    /// Queues the next log entry that is so old that only its events are retained, not its commands. After the last
-    /// one, an entry without events marks the revision that was reached.
+    /// Rebuilds the next log entry from stored events and queues it for sending. This is used for revisions that have
+    /// left the in-memory buffer, whose commands are no longer known. After the last of them, an entry without events
+    /// tells the client which revision was reached.
     async fn read_older_events(&mut self) -> Result<(), Failure> {
         let Some((stream, last)) = &mut self.older_events else { return Ok(()) };
         let Some(message) = stream.next().await else {

@@ -34,8 +34,8 @@ pub struct PastQuery {
     pub parent: Parent,
     /// The revision before which to search, exclusive.
     pub before: Revision,
-    /// The number of events to aim for. The result may have more to complete a revision, or fewer if no more are found
-    /// or fit.
+    /// The number of events to aim for. The result may have more, because the events of one revision are never split.
+    /// It has fewer if the search finds no more or the response is full.
     pub wanted: usize,
     /// Whether to include the routine events of leasing, returning and cleaning.
     pub routine: bool,
@@ -95,8 +95,9 @@ pub async fn read(node: &Node, rows: &Rows, query: &PastQuery) -> Result<PastEve
 }
 
 impl PastEvents {
-    /// Prepends the matching events of a revision that precedes all those added so far. Returns `false`, and adds
-    /// nothing, if they do not fit.
+    /// Adds to the front of the result those `events` of `revision` that match `query` and are in pools that the caller
+    /// may see (`scope`). Revisions must be added newest first. Returns `false`, and adds nothing, if the events do not
+    /// fit in the response.
     fn try_prepend(&mut self, query: &PastQuery, scope: &Scope, revision: Revision, events: &[Event]) -> bool {
         let mut taken = Vec::new();
         let mut left_out = 0;

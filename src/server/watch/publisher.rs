@@ -30,8 +30,8 @@ use crate::util::ring::Ring;
 
 /// The number of recent revisions whose state checksums are kept for `/digest`.
 const MAX_DIGESTS: usize = 10_000;
-/// The log target that enables logging of routine transitions. The log lines themselves use the same targets as all
-/// other events.
+/// The tracing target that switches on the logging of routine events, such as normal leasing and cleaning. It is only a
+/// switch: those log lines use the same targets as all other events.
 const ROUTINE_LOG_TARGET: &str = "remuda::routine";
 
 /// Logs a worker's state transition at the given level.
@@ -115,7 +115,7 @@ impl Publisher {
         self.digests.lock().since(Revision(0)).next().map(|(revision, _)| revision)
     }
 
-    /// Returns the agents whose workers were refused in recent entries.
+    /// Returns the shared record of the agents whose recent attempts to register their workers were refused.
     pub fn refused_agents(&self) -> Arc<RefusedAgents> {
         Arc::clone(&self.refused_agents)
     }
@@ -141,13 +141,14 @@ impl Publisher {
     }
 }
 
-/// Returns the log field for a job id. An id that could be mistaken for other fields is quoted in the text format.
+/// Wraps a job id for use as a tracing field. An id that contains a space, `=` or `"` is quoted in text logs, so that
+/// it cannot be mistaken for other fields.
 fn job_field(job: &str) -> Box<dyn tracing::Value + '_> {
     if job.contains([' ', '=', '"']) { Box::new(job) } else { Box::new(tracing::field::display(job)) }
 }
 
-/// Logs an entry's events, at info level if `led` says that this replica was the leader of the entry's term, and
-/// otherwise at debug level.
+/// Logs the events of an applied log entry. `led` says whether this replica was the leader in the entry's term. If so,
+/// they are logged at info level, and otherwise at debug level.
 fn log_events(led: bool, published: &AppliedEntry) {
     let revision = published.revision;
     let routine = tracing::enabled!(target: ROUTINE_LOG_TARGET, tracing::Level::INFO);

@@ -97,7 +97,8 @@ fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<S
     StagingDirectory::create(&tree.path(directory), false)
 }
 
-/// Receives one of a job's result files into the file `new` and returns its hash, or `None` if it is skipped.
+/// Reads one of a job's result files from the stream, writes it to the temporary path `new`, and returns its hash.
+/// Returns `None` if the file arrived incomplete or is a symlink that leads out of the project.
 fn receive_result(
     file: &ProjectFile,
     new: &Path,
@@ -141,7 +142,9 @@ fn stays_inside_project(link: &Path, target: &Path) -> bool {
     up < link.iter().count() && parts[up..].iter().all(is_name)
 }
 
-/// Moves a fetched file to its destination and returns its path, or `None` if an identical file is already there.
+/// Moves a fetched file from the temporary path `new` into the local project, and returns its path there. Returns
+/// `None` if an identical file is already there. If the local file was modified during the job, it is kept, and the
+/// fetched one gets a suffix.
 fn place_result(
     wanted: &Wanted,
     tree: &mut ProjectTree,

@@ -84,8 +84,9 @@ impl ProjectTree {
         self.external.get(path).cloned().unwrap_or_else(|| self.top.join(as_path(path)))
     }
 
-    /// Returns the metadata at a path. Returns `None` if nothing is there, or if one of its parents is not a real
-    /// directory. An external file must exist.
+    /// Returns the metadata of a project file, without following symlinks. Returns `None` if it does not exist, or if
+    /// one of its parents is not a real directory. For a project file that is stored outside the tree, not existing is
+    /// an error.
     pub(super) fn metadata(&mut self, path: &[u8]) -> io::Result<Option<Metadata>> {
         if let Some(location) = self.external.get(path) {
             return fs::symlink_metadata(location).map(Some).map_err(|error| with_path(location, &error));
@@ -105,8 +106,8 @@ impl ProjectTree {
         }
     }
 
-    /// Creates a directory and its parents. `in_the_way` is called for any non-directory that occupies one of those
-    /// paths.
+    /// Creates a directory in the project, along with its parents. If a file or symlink occupies one of those paths,
+    /// `in_the_way` is called and must either remove it or fail.
     pub(super) fn create_directory(
         &mut self,
         directory: &[u8],
@@ -184,8 +185,8 @@ pub(super) fn hash_file(path: &Path, metadata: &Metadata) -> io::Result<ContentH
     Ok(finalize_content_hash(&hasher))
 }
 
-/// Sends a file with its contents, calling `sent` for each chunk. The inner error is from reading the file, and the
-/// outer one from the stream.
+/// Writes the entry `file` to the sync stream, followed by the contents at `path`, whose metadata is `found`. Calls
+/// `sent` with each chunk. The inner error is from reading the file, and the outer one from writing to the stream.
 pub(super) fn send(
     to: &mut SyncStreamWriter<impl Write>,
     file: ProjectFile,

@@ -135,13 +135,15 @@ impl FileHashIndex {
 }
 
 impl FileHashEntry {
-    /// Creates the entry for a file whose metadata was `metadata` at the time `at`, and which was hashed afterwards.
+    /// Creates a cache entry for a file's hash. `at` is a time just before `metadata` was read, and the file must have
+    /// been hashed after that. The entry will not be reused if the file changed so close to `at` that its timestamps
+    /// could hide another change.
     pub(super) fn new(hash: ContentHash, metadata: &Metadata, at: SystemTime) -> Self {
         Self { hash, stamp: Some(FileStatSnapshot::of(metadata)).filter(|stamp| stamp.detects_changes_after(at)) }
     }
 
-    /// Returns the cached entry if it is still valid, and otherwise hashes the file. `metadata` must have been read
-    /// after the time `at`.
+    /// Returns the cached hash entry `known` if the file's `metadata` still matches it, and otherwise hashes the file
+    /// at `path`. `metadata` must have been read after the time `at`.
     pub(super) fn cached_or_hashed(
         known: Option<&Self>,
         path: &Path,

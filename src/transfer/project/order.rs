@@ -11,8 +11,10 @@ use std::collections::{HashMap, HashSet};
 
 use super::send::ListedFile;
 
-/// Numbers the locally edited files from 1 in the order of their modification times, so that the worker can reproduce
-/// that order. Files are identified by their index in `listed`, and `changed` are those that will be sent.
+/// Ranks the files with uncommitted edits by modification time, so that the worker can reproduce their order. Returns a
+/// map from a file's index in `listed` to its rank, starting at 1. Normally only the files that will be sent
+/// (`changed`) are ranked. If the sync overwrites a job's changes (`undoes_job_changes`), files newer than the oldest
+/// of those are ranked too.
 pub(super) fn rank_edited_files(
     listed: &[ListedFile],
     changed: &[usize],

@@ -118,8 +118,9 @@ struct IncomingProject {
 }
 
 impl IncomingProject {
-    /// Returns the current state of the files from the previous sync (`index`) that still exist, and the paths of those
-    /// that a job has changed or removed. An unreadable file counts as missing.
+    /// Inspects the files that the previous sync left on the worker, as listed in `index`. Returns two lists: the files
+    /// that still exist, with their current modes and hashes, and the paths that a job has changed or removed. An
+    /// unreadable file counts as removed.
     fn existing_files(&mut self, index: FileHashIndex) -> (Vec<ProjectFile>, Vec<Vec<u8>>) {
         let mut existing = Vec::with_capacity(index.files.len());
         let mut modified = Vec::new();
@@ -137,7 +138,8 @@ impl IncomingProject {
         (existing, modified)
     }
 
-    /// Returns the mode and hash that a file of the previous sync has now, or `None` if it cannot be read.
+    /// Returns the current mode and hash of a project file on the worker, or `None` if it cannot be read. `sent` is its
+    /// hash entry from the previous sync, which is reused if the file has not changed.
     fn current_state(&mut self, path: &[u8], sent: &FileHashEntry) -> Option<(u32, FileHashEntry)> {
         let mut found = self.tree.metadata(path).ok()??;
         if self.restores_owners && files::restore_owner(&self.tree.path(path), &found) {
@@ -181,8 +183,8 @@ impl IncomingProject {
         })
     }
 
-    /// Removes the directories at and above a removed path that are now empty, as git does, unless the project lists
-    /// them.
+    /// Deletes the directories that are left empty after the path `removed` was dropped from the project, as git does.
+    /// It works upward from that path, and stops at a directory that is not empty or that the project lists explicitly.
     fn remove_empty_directories(&mut self, removed: &[u8]) {
         for path in std::iter::successors(Some(removed), |path| parent_of(path)) {
             if self.files.contains_key(path) {

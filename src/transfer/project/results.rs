@@ -70,7 +70,8 @@ pub(crate) fn send_results(
     send_files(&files, limit.unwrap_or(u64::MAX), SyncStreamWriter::new(to)?, report)
 }
 
-/// Sends the files that fit within `limit`, reports the others, and ends the stream.
+/// Sends a job's result files and ends the stream. A file that would take the compressed stream beyond `limit` bytes is
+/// skipped with a warning.
 fn send_files(
     files: &[ResultFile],
     limit: u64,
@@ -154,7 +155,8 @@ struct ResultLister<'a> {
 }
 
 impl ResultLister<'_> {
-    /// Lists a file or a directory tree, and returns the latest change time of its files.
+    /// Adds the file at `requested_path`, or all files below it, to the list of results to send. Returns the latest
+    /// ctime among them, or `None` if there are no files.
     fn list(&mut self, requested_path: &Path) -> Option<SystemTime> {
         let mut pending = vec![(requested_path.to_owned(), fs::metadata(requested_path))];
         let mut newest = None;

@@ -154,8 +154,8 @@ pub fn send(
 }
 
 /// Asks the worker which project files were changed or removed there since the last sync, and returns those that match
-/// none of the patterns in `except`. `id` and `key` are those of the [`Source`]. The worker must be one that reported
-/// an outcome for that sync.
+/// none of the patterns in `except`. `id` and `key` are the project's identifier and signing key from its [`Source`].
+/// Call this only if that sync returned a `Sent::outcome`, which agents of earlier releases do not send.
 ///
 /// # Errors
 ///
@@ -178,7 +178,8 @@ fn read_summary(from: &mut SyncStreamReader<impl Read>) -> io::Result<ProjectSum
     }
 }
 
-/// Returns the target of the link at `path` if the link works here, but is absolute or leads out of the project.
+/// Returns the target of the symlink at `path` if it may break on the worker, because it is absolute or leads out of
+/// the project. Returns `None` for other links, and for links that are already broken locally.
 fn outside_link_target(tree: &ProjectTree, path: &[u8]) -> Option<PathBuf> {
     let target = fs::read_link(tree.path(path)).ok()?;
     let depth = target.components().try_fold(as_path(path).iter().count() - 1, |depth, part| match part {
@@ -197,7 +198,8 @@ fn git_file_mode(metadata: &Metadata) -> Option<u32> {
     Some(if metadata.is_file() { mode & !0o777 | if mode & 0o100 == 0 { 0o644 } else { 0o755 } } else { mode })
 }
 
-/// Lists the paths that exist, with their cached hashes where those are still valid.
+/// Builds the client's list of project files from `paths`, skipping those that do not exist. A file that has not
+/// changed since it was last hashed gets its hash from the cache `index`.
 fn list_files(
     tree: &mut ProjectTree,
     paths: Vec<Vec<u8>>,
@@ -254,8 +256,9 @@ fn hash_all_files(tree: &mut ProjectTree, listed: &mut [ListedFile]) -> io::Resu
     Ok(())
 }
 
-/// Compares our files with the worker's. Returns the indexes of the files to send, and the paths to remove from the
-/// worker.
+/// Compares the client's files (`listed`) with the worker's. `theirs` holds one digest per hash bucket of the worker's
+/// files, and the worker is asked to list only the buckets that differ. Returns the indexes of the files to send, and
+/// the paths to remove from the worker.
 fn compare_file_lists(
     listed: &[ListedFile],
     theirs: &[u8],

@@ -1,5 +1,6 @@
-//! Finishes a lease's first sync by removing files that are neither in the project nor ignored by git. As with `git
-//! clean -d`, directories such as `target/` and `node_modules/` are kept.
+//! Removes the files in a job's working directory that are neither in the project nor ignored by git. This happens at
+//! the end of the first project sync of each lease. As with `git clean -d`, ignored directories such as `target/` and
+//! `node_modules/` are kept.
 //!
 //! The worker makes this decision, not the client, because tools put a `.gitignore` in directories that only the worker
 //! has, such as `.venv`.
@@ -126,7 +127,9 @@ impl StrayFileSweep<'_> {
         Ok(())
     }
 
-    /// Removes an entry that does not belong to the project, except for what is ignored. `depth` is that of its parent.
+    /// Removes a file or directory on the worker that is not part of the project, but keeps anything that an ignore
+    /// pattern matches. `depth` is the number of levels that its parent lies below the nearest directory with project
+    /// files.
     fn sweep_stray_entry(&mut self, path: Vec<u8>, is_directory: bool, depth: usize) -> io::Result<()> {
         let place = self.top.join(as_path(&path));
         let remove = || files::remove_recursively(&place).map_err(|error| with_path(as_path(&path), &error));

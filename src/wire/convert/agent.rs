@@ -18,7 +18,8 @@ use crate::execution_endpoint::ExecutionEndpoint;
 use crate::name::limits::{AGENT_BYTES_MAX, AGENT_BYTES_MIN};
 use crate::{name, reasons, v1};
 
-/// The capability that an agent with the setting `commands = false` reports as missing.
+/// The name of the capability to run jobs' commands. An agent with the setting `commands = false` lists it among the
+/// capabilities that it lacks.
 pub const COMMANDS_CAPABILITY: &str = remuda_registry::agent::COMMANDS_CAPABILITY;
 
 /// Parses an agent ID.
@@ -142,9 +143,11 @@ pub struct Heartbeat {
     pub progress: Vec<RunProgress>,
     /// The retired workers for which the agent confirms that it has seen the retirement.
     pub retired: Vec<WorkerId>,
-    /// The workers that the agent asks to have checked again.
+    /// The workers that the agent wants cleaned and health-checked again, because the root file system for jobs has
+    /// changed since their last cleaning.
     pub recheck: Vec<WorkerId>,
-    /// The epochs of the detached jobs whose results nobody has read.
+    /// The detached (background) jobs whose results nobody has read, each identified by its lease's fencing token
+    /// (epoch).
     pub unread_results: BTreeSet<Token>,
 }
 
@@ -205,8 +208,8 @@ pub fn cleaning_report_from_proto(request: &v1::ReportCleaningRequest) -> Result
     found.finish(worker.map(|worker| Command::CompleteCleaning { worker, run, session, receipt }))
 }
 
-/// Builds the assignment that tells an agent what to do with worker `id`. A worker that is being cleaned uses the pool
-/// settings as they were when they were captured for its cleaning run, and a leased worker uses the pool's current
+/// Builds the assignment that tells an agent what to do with worker `id`. For a worker that is being cleaned, it uses
+/// the version of the pool's settings that was recorded for that cleaning. For a leased worker, it uses the current
 /// settings.
 pub fn worker_assignment_to_proto(state: &State, id: &WorkerId, now: LogTime) -> v1::Assignment {
     let Some(worker) = state.worker(id) else { return removed_worker_assignment(id) };

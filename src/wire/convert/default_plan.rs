@@ -118,8 +118,9 @@ pub(super) fn default_plan_settings_to_proto(spec: &PoolSpec) -> Option<v1::Clea
     is_default_plan.then_some(settings)
 }
 
-/// Clears the steps in `settings` if they were generated, so that they are generated again after an update. If the
-/// update `replaces_steps`, clears the settings that they were generated from instead.
+/// Prepares `settings`, the protobuf form of a pool's current `spec`, for an update. Cleaning steps are either listed
+/// explicitly or generated from `hooks`, `reset` and `baseline`. If the update lists steps (`replaces_steps`), those
+/// three settings are cleared. Otherwise any generated steps are cleared, so that they are generated again.
 pub(super) fn clear_generated_steps(spec: &PoolSpec, settings: &mut v1::PoolSpec, replaces_steps: bool) {
     let Some(cleaning) = &mut settings.cleaning else { return };
     if replaces_steps {

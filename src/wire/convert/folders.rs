@@ -89,8 +89,8 @@ pub const SYSTEM: [(&str, Protection); 64] = [
     ("/var/tmp", Protection::Itself),
 ];
 
-/// Returns the protected system directory that `directory` equals, contains or is inside of. Returns `None` if a pool
-/// may use `directory`.
+/// Checks whether a pool may empty `directory` between jobs, and returns `None` if so. Otherwise returns the protected
+/// directory from `system` that it equals, contains or lies inside.
 pub fn conflicting_system_directory<'a>(
     directory: &Path,
     system: impl IntoIterator<Item = (&'a Path, Protection)>,

@@ -19,8 +19,8 @@ use crate::{name, v1};
 pub struct PastReturn {
     /// The stored record of the worker's return to its pool.
     pub row: ReturnRow,
-    /// The worker's state before the return, and how long it was in that state. `None` if the event is no longer
-    /// retained.
+    /// The state that the worker was in before this cleaning began, and how long it was in that state. `None` if the
+    /// event that started the cleaning is no longer retained.
     pub before: Option<(StateKind, Millis)>,
 }
 

@@ -14,10 +14,12 @@ use crate::{name, v1};
 
 /// A request that changes a pool's managed hosts.
 pub trait HostRequest {
-    /// Returns the request's pool, and the actor if the request has one.
+    /// Returns the name of the pool to change, and the person or program making the request. The latter is empty if the
+    /// request names none.
     fn pool_and_actor(&self) -> (&str, &str);
 
-    /// Converts the remaining fields, and records the invalid ones in `violations`.
+    /// Converts the request's fields, other than the pool and the actor, to the change to make to the pool's hosts.
+    /// Invalid fields are recorded in `violations`.
     fn action(&self, violations: &mut Violations) -> HostAction;
 
     /// Validates the request and converts it to a registry command.
@@ -136,7 +138,8 @@ pub(super) fn host_rules_to_proto(rules: &HostRules) -> v1::HostSettings {
     }
 }
 
-/// Validates the description of new hosts in a `ListHosts` request. Returns `None` if the request has none.
+/// Validates the fields of a `ListHosts` request in which the caller describes the hosts that it can create: their
+/// number of workers and their labels. Returns `None` if `workers_per_host` is zero.
 pub fn host_shape_from_proto(violations: &mut Violations, request: &v1::ListHostsRequest) -> Option<HostShape> {
     let workers = request.workers_per_host;
     let most = limits::SESSION_WORKERS_MAX;
@@ -150,7 +153,8 @@ pub fn list_hosts(state: &State, pool: &PoolId, now: LogTime) -> Option<v1::List
     list_hosts_for_shape(state, pool, None, now)
 }
 
-/// Builds the same response as [`list_hosts`], for a controller that has described the hosts that it can add (`shape`).
+/// Builds the response to `ListHosts` like [`list_hosts`], but takes into account which hosts the caller can create
+/// when computing the demand for more. `shape` gives the number of workers and the labels of such a host.
 pub fn list_hosts_for_shape(
     state: &State,
     pool: &PoolId,

@@ -79,7 +79,8 @@ pub fn running_job_to_proto(state: &State, (id, epoch): (&WorkerId, Token), now:
     })
 }
 
-/// Converts an ended job to its protobuf form. `return_id` identifies the worker's return to its pool after the job.
+/// Converts an ended job to its protobuf form. `return_id` is the ID of the record that tracks the worker's cleaning
+/// after the job.
 pub fn ended_job_to_proto(state: &State, return_id: Token, ended: &EndedJob) -> v1::Job {
     let (how, stopped_by, stop_reason) = match &ended.end {
         JobEnd::Succeeded => (job::State::Succeeded, "", ""),

@@ -124,8 +124,8 @@ pub fn return_worker_from_proto(request: &v1::ReturnWorkerRequest) -> Result<Com
     found.finish(worker.map(|worker| Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }))
 }
 
-/// Validates a `ReturnWorkerToPool` request. If it has no epoch, the result's epoch is zero, and the caller must find
-/// it.
+/// Validates a `ReturnWorkerToPool` request and converts it to a registry command. If the request omits the lease's
+/// fencing token (`epoch`), that field is zero, and the caller must look it up by the job's ID.
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
@@ -208,9 +208,9 @@ pub fn lease_to_proto(worker: &Worker, endpoint: &str, now: LogTime) -> Option<v
     })
 }
 
-/// Converts a newly granted lease to protobuf. `renewal_delay` maps the lease's remaining time to the delay before the
-/// next renewal. That delay is zero for a lease that was granted from the queue, which the client must claim by
-/// renewing it immediately.
+/// Converts a newly granted lease to protobuf. `renewal_delay` computes, from the lease's remaining time, how long the
+/// client should wait before renewing. It is not used for a lease that was granted after waiting in the queue, because
+/// the client must renew that one immediately to claim it.
 pub fn granted_lease_to_proto(
     grant: &Grant,
     job_labels: &Labels,
@@ -246,7 +246,8 @@ pub fn with_worker(lease: v1::Lease, labels: &Labels, worker: &Worker) -> v1::Le
     }
 }
 
-/// Adds the worker's labels and annotations to `lease`, and whether its agent runs commands.
+/// Returns `lease` with the worker's labels and annotations filled in. Also sets `commands_disabled` if the worker's
+/// agent does not run commands for jobs.
 pub fn with_worker_and_agent(lease: v1::Lease, state: &remuda_registry::State, worker: &Worker) -> v1::Lease {
     let commands_disabled = state.agent(&worker.agent).is_some_and(remuda_registry::agent::Agent::is_lease_only);
     v1::Lease { commands_disabled, ..with_worker(lease, state.labels(worker), worker) }
@@ -258,7 +259,8 @@ pub fn renew_after(granted: Millis) -> Millis {
     Millis(granted.0 / RENEWAL_TTL_DIVISOR)
 }
 
-/// Converts a granted lease renewal to its protobuf form.
+/// Converts a successful lease renewal to protobuf. `renew_after` is the delay before the next renewal, which is capped
+/// at half of the granted time. `draining` describes any operator action that is waiting for the lease to end.
 pub fn granted_renewal_to_proto(
     renewed: &GrantedRenewal,
     renew_after: Millis,

@@ -16,8 +16,8 @@ use super::request::format_request_id;
 use super::{duration, labels_to_proto, plan, pool, upper_snake_case};
 use crate::{name, reasons, v1};
 
-/// Converts a Raft log command, its retry metadata and its result to protobuf. If the command was a retry that was
-/// answered with a stored result, `first` is the log index of the original attempt.
+/// Converts a Raft log command, its retry metadata (`mark`) and its result to protobuf. If the command was a retry that
+/// was answered with a stored result, `first` is the log index of the original attempt.
 pub fn command_to_proto(
     mark: Option<&RequestMark>,
     command: &Command,
@@ -314,8 +314,9 @@ fn refusal_to_proto(refusal: &Refusal) -> v1::LogResult {
     v1::LogResult { refused, detail: refusal.to_string(), superseded_by, ..Default::default() }
 }
 
-/// Returns the newer value that caused a command to be refused as outdated, such as the current fencing token, session
-/// ID or etag, or the ID of the return that ended a lease. Returns `None` if the refusal has no such value.
+/// Extracts the current value from the refusal of a command that presented an outdated one, such as a fencing token,
+/// session ID or etag. For a lease that has ended, this is the ID of the record of the cleaning that followed. Returns
+/// `None` if the refusal has no such value.
 fn current_value_in_refusal(refusal: &Refusal) -> Option<u64> {
     match refusal {
         Refusal::StaleLease { current, .. } | Refusal::StaleRun { current, .. } => Some(current.0),

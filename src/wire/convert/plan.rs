@@ -259,8 +259,9 @@ fn probe_action_to_proto(action: &ProbeAction) -> v1::probe::Action {
     }
 }
 
-/// Builds the list of cleaning steps that is sent to the agent for `run`. It contains the steps for the run's attempt
-/// number or, if the run only stops the job and keeps its files, just the steps that do that.
+/// Builds the steps, health probes and timeouts that an agent needs for one attempt to clean a worker (`run`). The
+/// steps depend on the attempt's number. If the attempt should only stop the job and keep its files, all other steps
+/// are left out.
 pub fn cleaning_plan_to_proto(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> v1::CleaningPlan {
     let spec = pool_settings.spec;
     let thresholds = &pool_settings.spec.thresholds;
@@ -294,8 +295,9 @@ pub fn cleaning_plan_to_proto(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> 
     }
 }
 
-/// Marks the paths and URLs that have placeholders, so that they fail on an agent that does not expand them. Host and
-/// gRPC service names need no mark, because no real name contains a placeholder.
+/// Adds the prefix `template:` to the webhook URLs and HTTP probe paths that contain `{annotation.NAME}` placeholders.
+/// An older agent that cannot expand them then fails instead of sending them literally. Host and gRPC service names
+/// need no prefix, because no real name contains a placeholder.
 fn mark_templates(steps: &mut [v1::Step], probes: &mut [v1::Probe]) {
     for webhook in steps.iter_mut().filter_map(|step| step.webhook.as_mut()) {
         placeholders::mark_template(&mut webhook.url);

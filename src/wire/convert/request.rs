@@ -49,8 +49,8 @@ pub fn build_registry_request(
     Ok(Request { mark, command })
 }
 
-/// Returns the validated contents of a write request (`effect`), together with the metadata that lets the registry
-/// recognize retries of it.
+/// Pairs a write request's contents with the metadata that lets the registry recognize retries of it. `effect` is the
+/// result of validating those contents. The metadata is `None` if `options` has no request ID.
 ///
 /// # Errors
 /// Returns all violations in `effect` and in the request options.

@@ -137,7 +137,8 @@ fn build_return_timeline(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
     steps
 }
 
-/// Returns the name and detail text of the entry that shows a cleaning run's result in the timeline of a return.
+/// Converts the result of one attempt to clean a worker to the name and detail text of a timeline entry, such as
+/// `("REPORTED", "CLEAN")`.
 fn describe_cleaning_verdict(verdict: &Verdict) -> (&'static str, String) {
     match verdict {
         Verdict::Clean => ("REPORTED", "CLEAN".to_owned()),

@@ -24,8 +24,8 @@ pub const MAKING: &str = "; a new one is being made";
 /// The text that an agent appends to its report of the root file system in use, when building its replacement has
 /// failed. The error message follows it.
 pub const FAILED: &str = "; a new one has failed: ";
-/// The text that an agent appends to its report of the root file system in use, when it could not ask the registry
-/// whether the tag of the pool's image has moved. The error message follows it.
+/// The text that an agent appends to its report of the root file system in use, when it could not ask the container
+/// registry whether the pool's image tag now points to a different image. The error message follows it.
 pub const UNCHECKED: &str = "; its tag could not be checked: ";
 
 /// The default timeout for building the template of jobs' root file systems. It allows for a download and for
@@ -128,8 +128,9 @@ pub(super) fn root_parameters_from_proto(
     Some(parameters)
 }
 
-/// Validates `root.image` and `root.allowed_images`, and adds those that are set to `parameters`. Pools without them
-/// keep the parameters that earlier releases store.
+/// Validates the pool settings `root.image` and `root.allowed_images`, and adds them to the `parameters` of the
+/// cleaning step `root`. Empty settings are left out, so that a pool that uses no images is stored exactly as in
+/// earlier releases.
 fn add_image_parameters(
     violations: &mut Violations,
     settings: &v1::RootSettings,
@@ -151,8 +152,9 @@ fn add_image_parameters(
     }
 }
 
-/// Prepares a pool's `current` root settings for an update of the fields in `mask`. Setting one of `root.from` and
-/// `root.image` replaces the other, and clearing the one that is in use clears all root settings.
+/// Clears the parts of a pool's `current` root file system settings that an update makes obsolete. `given` holds the
+/// update's values, and `mask` the fields that it changes. `root.from` and `root.image` are alternatives, so setting
+/// one clears the other. Clearing the one in use removes all root settings.
 pub(super) fn clear_replaced_source(
     current: &mut Option<v1::RootSettings>,
     given: &v1::RootSettings,
@@ -171,8 +173,9 @@ pub(super) fn clear_replaced_source(
     }
 }
 
-/// Stores `parameters` in the cleaning step that resets the job's root file system. If there are parameters, the plan
-/// must have exactly one such step, which runs in every cleaning attempt. Otherwise it must have none.
+/// Stores a pool's root file system settings (`parameters`) in its cleaning step of kind `root`. Records a violation
+/// unless `steps` has exactly one such step and it runs in every cleaning attempt. If `parameters` is `None`, there
+/// must be no such step.
 pub(super) fn set_root_step_parameters(
     violations: &mut Violations,
     steps: &mut [PlanStep],

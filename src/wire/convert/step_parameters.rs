@@ -33,8 +33,9 @@ const MAX_WEBHOOK_URL_BYTES: usize = 2_048;
 /// reported difference is this long.
 const MAX_BASELINE_EXCEPTION_BYTES: usize = 256;
 
-/// Validates the fields that are specific to a kind of cleaning step. Returns the condition that must hold after the
-/// step, which is `default_condition` unless the step calls a webhook, and the step's parameters.
+/// Validates a cleaning step's command, webhook and baseline rules, each of which only some kinds of step allow.
+/// Returns the step's postcondition, and those fields as a map of parameters. The postcondition is `default_condition`
+/// unless the step calls a webhook.
 pub(super) fn parameters_from_proto(
     violations: &mut Violations,
     field: &str,

@@ -10,7 +10,8 @@ use remuda_registry::pool::{DerivedSteps, DerivedTimeouts, PoolSpec, TimeoutConf
 use super::{Violations, duration};
 use crate::v1;
 
-/// Derives the timeouts of `spec` that `given` leaves unset, and reports contradictions between the others.
+/// Fills in the timeouts in a pool's new settings (`spec`) that the client's request (`given`) left unset, deriving
+/// them from the other settings. Timeouts that contradict each other are recorded in `violations`.
 ///
 /// Earlier releases accepted some contradictions. A pool that has one in its `current` settings may keep it, so that
 /// its other settings can still be changed.
@@ -72,7 +73,8 @@ pub(super) fn clear_derived_timeouts(current: &PoolSpec, settings: &mut v1::Pool
     }
 }
 
-/// Returns `true` if two lists of steps differ at most in the `derived` timeouts.
+/// Returns `true` if two lists of cleaning steps are equal, ignoring timeouts that are computed automatically.
+/// `derived` says which kinds of step have such a timeout.
 pub(super) fn are_same_steps(left: &[PlanStep], right: &[PlanStep], derived: DerivedSteps) -> bool {
     let without_derived_timeout = |step: &PlanStep| {
         let is_derived = match derived {
@@ -108,8 +110,9 @@ fn unset_timeouts(given: &v1::PoolSpec, spec: &PoolSpec) -> DerivedTimeouts {
     }
 }
 
-/// Replaces the old default `period` of health probes with the current one, if `given` was exported by a release before
-/// 0.4.0. Such an export spells out all defaults, and its `check_timeout` is too short for the old period to elapse.
+/// Updates the health probes in `spec` from the old default `period` to the current one, if the client's settings
+/// (`given`) look like an export from a release before 0.4.0. Such an export is recognized by two signs: it spells out
+/// all defaults, and its `check_timeout` is too short for the old period to elapse.
 fn replace_exported_default_periods(given: &v1::PoolSpec, spec: &mut PoolSpec) {
     let Some(health) = given.health.as_ref().filter(|health| health.check_timeout.is_some()) else { return };
     let is_complete = given.ready_max_age.is_some() && health.probes.iter().all(|probe| probe.initial_delay.is_some());
@@ -121,7 +124,8 @@ fn replace_exported_default_periods(given: &v1::PoolSpec, spec: &mut PoolSpec) {
     }
 }
 
-/// Returns `true` if `spec` has the same steps, probes and timeouts as `current`, apart from the `unset` ones.
+/// Returns `true` if a pool's new settings (`spec`) have the same cleaning steps, health probes and cleaning timeouts
+/// as its `current` ones. Step and health check timeouts that the request left out, as listed in `unset`, are ignored.
 fn sets_same_timeouts(spec: &PoolSpec, current: &PoolSpec, unset: DerivedTimeouts) -> bool {
     spec.cleaning.stop_grace == current.cleaning.stop_grace
         && spec.cleaning.timeout == current.cleaning.timeout

@@ -12,7 +12,9 @@ use super::pool::{breaker_from_proto, pool_spec_to_proto};
 use crate::v1;
 use crate::v1::root_settings::Network;
 
-/// Copies the settings that the sender of `given` may not know from the pool's `current` settings.
+/// Keeps an older client from erasing newer pool settings when it replaces all settings with `given`. The client's
+/// release is inferred from the fields that it has set, and settings from later releases are copied into `given` from
+/// `current`.
 pub(super) fn keep_unknown_settings(given: &mut v1::PoolSpec, current: &PoolSpec) {
     let stored = pool_spec_to_proto(current);
     let knows_level_5 = given.hosts.is_some();
@@ -41,14 +43,16 @@ pub(super) fn keep_unknown_settings(given: &mut v1::PoolSpec, current: &PoolSpec
     }
 }
 
-/// Returns `true` if `spec` has a field that release 382ab7a2 added. New values of older enums prove nothing, because
-/// an old client can copy them from a response.
+/// Returns `true` if `spec` sets a field that was added with feature level 3 (release 382ab7a2), which shows that the
+/// client knows those fields. New values of older enums do not count, because an old client can copy them from a
+/// response.
 fn uses_level_3_settings(spec: &v1::PoolSpec) -> bool {
     let is_shared = !spec.share_by.is_empty() || !spec.make_way.is_empty() || !spec.limits.is_empty();
     is_shared || spec.cache_bytes > 0 || spec.root.is_some()
 }
 
-/// Returns `true` if `spec` has a field that release 0.2.0 added.
+/// Returns `true` if `spec` sets a field that was added with feature level 4 (release 0.2.0), which shows that the
+/// client knows those fields.
 fn uses_level_4_settings(spec: &v1::PoolSpec) -> bool {
     spec.root.as_ref().is_some_and(|root| !root.image.is_empty() || !root.allowed_images.is_empty())
         || spec.faults.as_ref().is_some_and(|faults| faults.advisory_declarations)

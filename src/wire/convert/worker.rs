@@ -145,8 +145,8 @@ pub fn worker_to_proto(worker: &Worker, context: WorkerContext) -> v1::Worker {
     }
 }
 
-/// Describes a worker's wait for the holders of its earlier leases to stop using it before it is cleaned. This needs
-/// `state`, so [`worker_to_proto`] cannot fill it in.
+/// Describes the grace period that delays a worker's cleaning until earlier lease holders have stopped using it.
+/// Returns `None` if there is none. This is separate from [`worker_to_proto`] because it needs `state`.
 pub fn handover_to_proto(state: &State, worker: &Worker) -> Option<v1::Handover> {
     // The record may be older than the state.
     let handover = state.handover(&worker.id).filter(|_| worker.lease().is_none())?;

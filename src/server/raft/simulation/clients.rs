@@ -98,7 +98,8 @@ pub(super) struct Clients {
 }
 
 impl Cluster {
-    /// Creates a pool with one worker and leases it.
+    /// Starts the simulated workload by creating a pool with one worker and acquiring the lease that the clients keep
+    /// renewing.
     pub(super) fn start_clients(&mut self) {
         let (leader, _) = self.roles();
         let create = Command::CreatePool { pool: POOL.into(), spec: Box::default(), actor: "test".into() };
@@ -130,7 +131,8 @@ impl Cluster {
         }
     }
 
-    /// Makes the calls that are due, and returns the time of the next ones.
+    /// Starts the simulated clients' next write, read and lease renewal if they are due. Returns the simulated time at
+    /// which to call this again.
     pub(super) fn run_clients(&mut self) -> Duration {
         if now() < self.clients.next_call_at {
             return self.clients.next_call_at;
@@ -159,7 +161,8 @@ impl Cluster {
         results.remove(0).expect("the command is committed at the first attempt")
     }
 
-    /// Starts a write that may fail.
+    /// Proposes `command` through `host` in the background. Failures are ignored, but a successful write must be
+    /// ordered after all writes that were acknowledged before it began.
     pub(super) fn write(&mut self, host: HostId, command: Command) {
         let history = Arc::clone(&self.clients.history);
         let earlier = history.acknowledged();
@@ -174,7 +177,8 @@ impl Cluster {
         });
     }
 
-    /// Starts a read that may fail.
+    /// Starts a linearizable read on `host` in the background. Failures are ignored, but a successful read must see all
+    /// writes that were acknowledged before it began.
     pub(super) fn read(&mut self, host: HostId) {
         let acknowledged = self.clients.history.acknowledged();
         self.spawn(host, |replica| async move {
@@ -200,7 +204,7 @@ impl Cluster {
         });
     }
 
-    /// Checks that the lease can still be renewed.
+    /// Asserts that the lease that the simulated clients hold has not expired, by renewing it once more.
     pub(super) fn check_lease(&mut self) {
         let (leader, _) = self.roles();
         let renewals = Vec::from_iter(self.clients.lease.clone());

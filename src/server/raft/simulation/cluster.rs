@@ -151,7 +151,8 @@ impl Cluster {
         self.serving().into_iter().map(term_of).max().unwrap_or(0)
     }
 
-    /// Waits until the highest term has a leader, and returns it and the other serving hosts in random order.
+    /// Waits until a leader has been elected in the latest term. Returns the leader's host, and the hosts of the other
+    /// started replicas in random order.
     pub(super) fn roles(&mut self) -> (HostId, Vec<HostId>) {
         let find_leader = |cluster: &Cluster| {
             let term = Some(cluster.term());
@@ -214,7 +215,8 @@ impl Cluster {
         }
     }
 
-    /// Runs the replicas that have work now. If none has any, advances to the next event, but not beyond `limit`.
+    /// Runs one step of the simulation by running the replicas that have tasks ready. If there are none, advances
+    /// simulated time to the next event, but not beyond the time `limit`.
     fn step(&mut self, limit: Duration) {
         let next_call = self.run_clients();
         for host in with_network(|network| network.advance()) {

@@ -26,7 +26,7 @@ use super::{HostId, ms};
 
 /// The most data that is sent at once. It stands for several packets, which keeps the simulation fast.
 const SEGMENT_BYTES: usize = 8 << 10;
-/// The size of a packet that still passes a link with a wrong MTU.
+/// The size of the largest packet that gets through a simulated link whose MTU is misconfigured.
 const SMALL_PACKET_BYTES: usize = 1_400;
 /// Linux's shortest retransmission timeout.
 const RETRANSMISSION_TIMEOUT: Duration = ms(200);
@@ -191,7 +191,8 @@ impl Network {
                 || blocks(self.interface(to), from))
     }
 
-    /// Puts the next segment of a pipe on its links. Returns `false` if there is none, or if it has to wait.
+    /// Sends the next TCP segment on the pipe (one direction of a connection) at `index`. Returns `false` if there is
+    /// nothing to send, or if the segment must wait for a retransmission or for room in a link's queue.
     fn send_segment(&mut self, index: usize) -> bool {
         let pipe = &mut self.pipes[index];
         if pipe.retransmission.is_some_and(|(at, _)| now() < at) {
@@ -255,7 +256,8 @@ impl Network {
         self.active.insert(index);
     }
 
-    /// Creates a connection, and returns the pipe to which the client writes.
+    /// Creates a simulated TCP connection as two pipes, one per direction. Returns the index of the pipe from the
+    /// client to the server.
     fn open(&mut self, client: HostId, server: HostId) -> io::Result<usize> {
         let index = self.pipes.len();
         let listener = self.interface(server).listener.as_ref();

@@ -78,7 +78,8 @@ fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-/// Simulates `seed` on this thread, and ends the process.
+/// Runs one simulation with the random seed `seed` on this thread, keeping the replicas' data in `directory`. Then
+/// exits the process, with status 1 if a check failed.
 fn simulate(seed: u64, directory: &Path) {
     let named = env::var("REMUDA_SCENARIO").ok().map(|wanted| {
         *SCENARIOS.iter().chain(LONG_SCENARIOS).find(|(name, _)| *name == wanted).expect("the scenario exists")

@@ -28,7 +28,7 @@ static SKIPS_SYNCS: AtomicBool = AtomicBool::new(false);
 thread_local! {
     /// The time since the simulation began, or `None` on any other thread.
     static NOW: Cell<Option<Duration>> = const { Cell::new(None) };
-    /// The host whose code is running, and how far its clocks are ahead.
+    /// The simulated host whose code is running, and how far its clocks are ahead of the simulation's time.
     static HOST: Cell<(HostId, Duration)> = const { Cell::new((0, Duration::ZERO)) };
     static RANDOM: RefCell<Option<StdRng>> = const { RefCell::new(None) };
     /// The waker that makes [`run_until_idle`] return. It is woken when the runtime has no more tasks to run.

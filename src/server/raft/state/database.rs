@@ -25,14 +25,15 @@ const ROW_OVERHEAD_BYTES: usize = 16;
 /// Extra capacity in a write batch for its header and for the row that records the last applied log entry.
 const BATCH_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// A RocksDB option that delays, by one day, compactions whose only benefit is dropping versions kept for a finished
-/// reader.
+/// A RocksDB option that delays some compactions by one day: those that would only drop old row versions, which were
+/// kept for a reader that has since finished.
 ///
 /// By default they run immediately. Since each start reads the whole database, every file would be rewritten just as
 /// the replica begins to serve.
 const DELAY_BOTTOMMOST_COMPACTION: &str = "bottommost_file_compaction_delay=86400";
 
-/// A RocksDB option that keeps one insertion hint per table, which is identified by a key's first byte.
+/// A RocksDB option that speeds up memtable inserts by remembering the last insert position for each key prefix. The
+/// prefix is a key's first byte, which identifies the table that the row belongs to.
 ///
 /// The rows of a batch are sorted, so RocksDB can start each search from the previous row instead of searching the
 /// whole memtable.

@@ -72,7 +72,8 @@ impl Folder {
         Ok(Some(number))
     }
 
-    /// Makes `number` the current database. Its directory must already be synced.
+    /// Durably records that the subdirectory with this `number` holds the current state database. That subdirectory
+    /// must already be synced to disk.
     ///
     /// # Errors
     /// Returns any file system error, in which case the old database remains current.

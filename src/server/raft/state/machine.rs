@@ -42,8 +42,8 @@ use crate::raft_runtime::{run_blocking, spawn_blocking};
 /// The maximum number of log entries to apply before making them visible to readers and watchers. This limits how far
 /// reads can lag behind the results that callers have received.
 pub(crate) const MAX_UNPUBLISHED_ENTRIES: usize = 64;
-/// The number of events at which passing applied entries to their subscribers is treated as blocking work, because each
-/// event may write a log line.
+/// The number of events from which notifying the subscribers of applied entries is run as blocking work, so that it
+/// does not stall Raft's other tasks. Each event may write a log line.
 const BLOCKING_PUBLISH_MIN_EVENTS: usize = 256;
 /// How long to apply entries before yielding to other tasks. It is a small fraction of the heartbeat interval.
 const YIELD_INTERVAL: Duration = Duration::from_millis(5);
@@ -64,7 +64,8 @@ impl StateMachine {
         StateMachine { shared, log, unpublished: Vec::new(), marks: Vec::new(), writing: None }
     }
 
-    /// Applies one entry in memory. The results of its commands are returned only if `awaited` is `true`.
+    /// Applies one log entry to the in-memory state. `awaited` says whether a caller is waiting for the results of the
+    /// entry's commands. If not, they are left out of the return value.
     fn apply_entry(&mut self, entry: Entry, awaited: bool) -> io::Result<Answer> {
         let id = entry.log_id;
         let revision = Revision(id.index);
@@ -172,7 +173,8 @@ impl StateMachine {
         }
     }
 
-    /// Starts writing the buffered rows to the database if that is due.
+    /// Starts writing the buffered state changes to the database in the background, if enough of them have accumulated
+    /// or the write interval has passed.
     ///
     /// It first waits for the previous write to finish. A hung disk therefore shows up as a stalled state machine, and
     /// changes cannot accumulate without bound.
@@ -244,8 +246,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.write_rows().await
     }
 
-    /// Returns a snapshot builder, or `None` if the snapshot would fill the disk and `force` is not set. A failed build
-    /// would stop the replica, whereas the `trim` module requests a skipped snapshot again later.
+    /// Returns a snapshot builder, or `None` if the snapshot would fill the disk and `force` is not set. Skipping is
+    /// safer than trying, because a failed build stops the replica. The task that trims the log requests the snapshot
+    /// again later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         let has_room = self.shared.has_room_for(run_blocking(|| self.shared.unflushed_bytes()));
         (force || has_room).then(|| Builder::new(Arc::clone(&self.shared)))

@@ -37,7 +37,7 @@ enum RowRequest {
     Get(u64, Vec<Vec<u8>>, oneshot::Sender<io::Result<OptionalRowValues>>),
     Scan(u64, ScanRange, oneshot::Sender<io::Result<Vec<Row>>>),
     Release(u64),
-    /// Ends the thread and the background work of the database, which becomes unusable.
+    /// Stops the reader thread and RocksDB's background work. The database cannot be used afterward.
     Stop,
 }
 

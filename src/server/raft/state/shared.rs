@@ -50,13 +50,14 @@ mod limits {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    /// The lower and upper limits on the number of changed rows that are buffered before a database write, which is
-    /// between a few MB and tens of MB. With fewer, busy replicas would all simultaneously write rows that soon change
-    /// again or are deleted.
+    /// The lower and upper limits on the number of changed rows that are buffered before a database write. The buffer
+    /// then takes between a few MB and tens of MB. A smaller buffer would waste work, on all busy replicas at once, by
+    /// writing rows that soon change again or are deleted.
     pub(super) const BUFFERED_CHANGES_RANGE: RangeInclusive<usize> = 16_384..=100_000;
-    /// The target time for collecting the buffered changes, during which entries cannot be applied or read. The buffer
-    /// size adapts to it, because the rows of a million workers take longer than those of a few thousand, which mostly
-    /// fit in the CPU cache.
+    /// The target duration for collecting the changed rows from the in-memory state for one database write. The state
+    /// is locked meanwhile, so the number of buffered changes is adjusted to meet this target. A fixed number would not
+    /// do: rows take longer to collect with a million workers than with a few thousand, which mostly fit in the CPU
+    /// cache.
     pub(super) const CHANGE_COLLECTION_TIME_TARGET: Duration = Duration::from_millis(10);
     /// The longest time for which state changes are buffered before they are written to the database. By then, most
     /// short-lived rows, such as request results and worker cleanings in progress, no longer need writing. Unwritten
@@ -81,8 +82,8 @@ pub struct Shared {
     pub(super) folder: Folder,
     pub(super) identity: Identity,
     pub(super) registry: RwLock<State>,
-    /// The last log entry applied to `registry`. It changes only under that field's lock, and its state checksum is
-    /// updated when rows are written.
+    /// The record of the last log entry that was applied to the in-memory state (`registry`). It changes only while
+    /// `registry` is locked. The state checksum in it is updated when rows are written to the database.
     pub(super) record: Mutex<AppliedRecord>,
     /// The progress of the database. The lock is held while rows are written from `registry` to the database.
     pub(super) written: Mutex<DatabaseProgress>,
@@ -306,13 +307,14 @@ impl Shared {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns `true` if `bytes` can be written without filling the disk. This ignores the disk reserve, which exists
-    /// for work that keeps the replica running.
+    /// Returns `true` if `bytes` more bytes can be written without filling the disk. The space reserved by
+    /// `storage.disk_reserve_bytes` counts as free here, because it exists for work that keeps the replica running.
     pub(in crate::raft) fn has_room_for(&self, bytes: u64) -> bool {
         self.free_bytes() >= bytes.saturating_add(limits::DISK_HEADROOM_BYTES)
     }
 
-    /// Returns the disk space that a snapshot needs. It links the existing files, so that is only the unflushed rows.
+    /// Returns the size of RocksDB's unflushed memtables. This is the extra disk space that a new snapshot needs,
+    /// because the snapshot hard-links the database's existing files.
     pub(super) fn unflushed_bytes(&self) -> u64 {
         let database = Arc::clone(&self.open.read().database);
         database.db().property_int_value(rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES).ok().flatten().unwrap_or(0)

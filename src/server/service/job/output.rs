@@ -58,7 +58,8 @@ pub(super) async fn read_job_from_agent(
     Ok(answer)
 }
 
-/// Connects to an agent at an address that the relay permits, or on loopback, where the agents of `remuda dev` listen.
+/// Opens a gRPC channel to the agent at `endpoint`, or returns `None` if that fails. The address must pass
+/// `is_routable` or be a loopback address, where the agents of `remuda dev` listen.
 async fn connect(endpoint: &str) -> Option<Channel> {
     let ExecutionEndpoint { address, certificate } = ExecutionEndpoint::parse(endpoint)?;
     let (_, address) = connect_to_any(&address, |ip| ip.is_loopback() || is_routable(ip)).await.ok()?;

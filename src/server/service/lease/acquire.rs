@@ -215,7 +215,8 @@ impl AcquireCall {
         Ok((revision, v1::AcquireWorkerResponse { header: None, lease, waited: self.waited, leases }))
     }
 
-    /// Describes the matching workers in a failure that means that none of them was free. Other failures are unchanged.
+    /// If `failure` says that an acquire found no free worker, adds an explanation of how many workers match the
+    /// request and which states they are in. Other failures are returned unchanged.
     fn explain_shortage(&self, replica: &Replica, failure: Failure) -> Failure {
         if failure.reason != reasons::NO_AVAILABLE_WORKER && failure.reason != reasons::WAITER_EXPIRED {
             return failure;

@@ -24,8 +24,8 @@ use crate::replica::Replica;
 use crate::service::job::find_job;
 use crate::service::returns;
 
-/// How long after a job has ended a request that names only its ID, without a lease epoch, may still refer to it. This
-/// is far longer than clients retry, but short enough for a nightly job to reuse the same ID.
+/// How long after a job has ended a request can still identify it by its job ID alone, without the lease's fencing
+/// token (epoch). This is far longer than clients retry, but short enough for a nightly job to reuse the same ID.
 const REUSED_ID_WINDOW: Millis = Millis::hours(1);
 /// The number of ended jobs that are looked up per lock of the state.
 const JOBS_PER_LOOKUP: usize = 128;
@@ -73,7 +73,8 @@ pub(super) async fn return_worker(
     Ok(response)
 }
 
-/// Finds the epoch of the worker's running or recently ended job with this ID, and fails unless there is exactly one.
+/// Looks for the job `job_id` among the running and recently ended jobs of `worker`, and returns the fencing token
+/// (epoch) of its lease. Fails if no job or more than one job matches.
 async fn find_epoch(replica: &Replica, worker: &WorkerId, job_id: &str) -> Result<Token, Failure> {
     let (mut latest, mut before, now) = replica.node.read(|state| {
         let lease = state.worker(worker).and_then(|row| row.lease()).filter(|lease| lease.job.as_str() == job_id);
@@ -108,16 +109,17 @@ async fn find_epoch(replica: &Replica, worker: &WorkerId, job_id: &str) -> Resul
     latest.ok_or_else(|| not_busy_with_job_error(replica, worker, job_id))
 }
 
-/// Returns the time on the cluster's replicated clock at which a job ended. It comes from the record of the worker's
-/// return, because the job's own record has only a wall-clock time, which can jump.
+/// Returns the time at which a job ended, on the cluster's replicated clock. It is read from the record of the cleaning
+/// that followed the job, which `return_id` identifies, and is `None` if that record is gone. The job's own record has
+/// only a wall-clock time, which can jump.
 async fn ended_at(rows: &Rows, worker: &WorkerId, return_id: Token) -> Result<Option<LogTime>, Failure> {
     let value = rows.get(row::return_key(worker, return_id)).await.map_err(Failure::unreadable)?;
     let row = value.map(|value| row::decode_return(&value)).transpose().map_err(Failure::unreadable)?;
     Ok(row.map(|row| row.began.at))
 }
 
-/// Proposes the command that gives the worker back to its pool. Returns the command's revision and the ID of the new
-/// return record, which is `None` if the lease had already ended.
+/// Proposes the command that ends a lease and gives its worker back to the pool. Returns the command's revision and the
+/// ID of the record that tracks the worker's cleaning. The ID is `None` if the lease had already ended.
 async fn propose(
     replica: &Replica,
     command: ReturnJob,
@@ -139,8 +141,8 @@ async fn propose(
     }
 }
 
-/// Finds the record of the earlier call that gave this lease's worker back, and returns its ID. Fails with
-/// `LEASE_ENDED` if the lease ended in another way, such as by expiring.
+/// Finds the ID of the cleaning record that was created when an earlier call gave `worker` back, ending the lease with
+/// the fencing token `epoch`. Fails with `LEASE_ENDED` if the lease ended in another way, such as by expiring.
 async fn find_earlier_return(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<Token, Failure> {
     let from = row::return_key(worker, epoch);
     let until = row::return_key(worker, Token(u64::MAX));

@@ -23,8 +23,9 @@ pub(super) struct RelayPermit {
 }
 
 impl RelayQuota {
-    /// Counts another connection for the job with this epoch, or fails with TOO_MANY_RELAYS. The replica may relay
-    /// `limit` in total. A stalled connection can hold about 2 MB in buffers.
+    /// Reserves one relayed connection for the job whose lease has the fencing token `epoch`. Fails with
+    /// `TOO_MANY_RELAYS` if the job has too many, or if the replica already relays `limit` connections in total. They
+    /// are limited because a stalled connection can hold about 2 MB in buffers.
     pub(super) fn take(self: &Arc<Self>, epoch: u64, limit: usize) -> Result<RelayPermit, Failure> {
         let mut open = self.0.lock();
         let refuse = |message: String| Err(Failure::new(reasons::TOO_MANY_RELAYS, message));

@@ -17,7 +17,8 @@ use remuda_daemon::atomic_file::{AtomicFile, Durability};
 /// backup directory, a NUL byte and the mount point.
 const MOUNT_RECORD_FILE: &str = "backup-mount";
 
-/// Checks that `backup_dir` is still on a mount of its own if it was before, and records the mount that it is on now.
+/// Checks that the file system that held `backup_dir` at earlier backups has not been unmounted. Records the current
+/// mount point in `data_dir` for the next check, unless both directories are on the same file system.
 ///
 /// # Errors
 /// The mount is missing, or the record cannot be read or written.

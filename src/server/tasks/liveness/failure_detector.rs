@@ -17,9 +17,10 @@ use remuda_registry::{LogTime, Millis, ReplicaId, SessionId, WaiterId};
 pub mod limits {
     use remuda_registry::Millis;
 
-    /// The minimum time without a heartbeat before a session counts as silent.
+    /// The minimum time without a heartbeat before an agent's session is considered unresponsive (silent).
     pub const SILENT_MIN: Millis = Millis::secs(5);
-    /// The number of heartbeat intervals that a session must miss before it counts as silent.
+    /// The number of heartbeat intervals without a heartbeat before an agent's session is considered unresponsive
+    /// (silent).
     pub const SILENT_BEATS: u64 = 3;
     /// The longest time that an agent waits between two heartbeats, even if it is given a longer interval.
     pub(super) const AGENT_INTERVAL_MAX: Millis = Millis::secs(10);
@@ -27,11 +28,12 @@ pub mod limits {
     pub const WAITER: Millis = Millis::secs(10);
     /// The target rate of heartbeats at the leader, across all agents.
     pub const BEATS_PER_SECOND: u64 = 1_000;
-    /// The number of agent sessions that may always stop sending heartbeats within one interval, however small the
-    /// cluster, before that is treated as a widespread outage (a mass silence).
+    /// The lower bound of the threshold for detecting a widespread outage (a mass silence). The threshold is a number
+    /// of agents that stop sending heartbeats within one interval, and this bound keeps it from being too low in a
+    /// small cluster.
     pub const MASS_MIN: usize = 3;
-    /// The divisor of the threshold for a widespread outage (a mass silence). One begins if more than one in this many
-    /// agent sessions stop sending heartbeats within one interval.
+    /// The fraction of all agents, as a divisor, that indicates a widespread outage (a mass silence). With 4, an outage
+    /// is assumed if more than a quarter of them stop sending heartbeats within one interval.
     pub const MASS_SHARE: usize = 4;
     /// The number of heartbeat intervals in which no further agent goes silent, after which a widespread loss of
     /// heartbeats (a mass silence) counts as over.
@@ -104,7 +106,7 @@ impl FailureDetector {
         wanted.clamp(self.interval_min, self.interval_max)
     }
 
-    /// Returns how long a session may go without a heartbeat before it counts as silent.
+    /// Returns how long an agent's session may go without a heartbeat before it is considered unresponsive (silent).
     pub fn silent_after(&self) -> Millis {
         limits::SILENT_MIN.max(Millis(self.interval().0 * limits::SILENT_BEATS))
     }
@@ -114,8 +116,9 @@ impl FailureDetector {
         *self = Self::new(self.interval_min, self.interval_max);
     }
 
-    /// Makes the detector track exactly the given agent sessions and queued acquires. `first` must be true for the
-    /// first call in a term, which grants a longer grace period.
+    /// Makes the detector track exactly the given agent `sessions` and queued acquires (`waiters`). New sessions are
+    /// assumed to be connected to this replica, whose id is `here`. Set `first` on the first call in a Raft term, to
+    /// give agents longer to send their next heartbeat.
     pub fn sync(
         &mut self,
         now: LogTime,
@@ -218,7 +221,8 @@ impl FailureDetector {
         expired
     }
 
-    /// Marks sessions whose deadline has passed as silent. Returns the number of newly silent sessions.
+    /// Flags the agent sessions whose heartbeats are overdue as unresponsive (silent). Returns the number that were not
+    /// already flagged.
     fn mark_overdue_sessions_silent(&mut self, now: LogTime) -> usize {
         let mut newly_silent = 0;
         for record in self.sessions.values_mut() {
@@ -234,8 +238,9 @@ impl FailureDetector {
         self.sessions.values().filter(|record| record.fell_silent_within(period, now)).count()
     }
 
-    /// Returns `true` if too many sessions fell silent within `period`, or if all sessions of a replica with at least
-    /// two did.
+    /// Returns `true` if the missing agent heartbeats suggest a widespread outage. `recent` is the number of sessions
+    /// that became unresponsive within the last `period`. It is an outage if that number exceeds a threshold, or if it
+    /// includes all sessions of a replica that serves at least two.
     fn is_mass_silence(&self, now: LogTime, period: Millis, recent: usize) -> bool {
         if recent > limits::MASS_MIN.max(self.sessions.len() / limits::MASS_SHARE) {
             return true;

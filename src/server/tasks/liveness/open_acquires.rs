@@ -45,7 +45,8 @@ impl OpenAcquires {
         self.calls.lock().keys().cloned().collect()
     }
 
-    /// Returns `true` if calls are waiting and the leader has accepted no report for too long.
+    /// Returns `true` if this replica has waiting acquire calls, but has been unable to report them to the leader for
+    /// longer than `LEADER_REPORT_TIMEOUT`.
     pub(crate) fn is_report_overdue(&self) -> bool {
         self.reported_at.lock().elapsed() > LEADER_REPORT_TIMEOUT && !self.calls.lock().is_empty()
     }

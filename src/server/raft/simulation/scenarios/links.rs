@@ -31,7 +31,8 @@ fn set_uplinks(cluster: &Cluster, link: Link) {
     (1..=cluster.founders).for_each(|host| with_interface(host, |interface| interface.uplink = link));
 }
 
-/// Runs `catch_up`, and checks that `host` receives at most twice the `lacking` bytes meanwhile.
+/// Runs `catch_up`, and asserts that `host` receives at most twice as much data as it needs, apart from background
+/// traffic. `lacking` is the number of bytes that the host is missing.
 #[track_caller]
 fn expect_little_traffic(host: HostId, lacking: usize, catch_up: impl FnOnce()) {
     let started = now();
@@ -152,7 +153,8 @@ fn crash_leader_while_followers_lag(cluster: &mut Cluster) -> Duration {
     gap
 }
 
-/// Commits `count` entries of about `bytes` each. They bypass the leader's queue, which would merge them.
+/// Commits `count` log entries of about `bytes` bytes each. They are written directly to Raft, because the leader's
+/// proposal queue would batch them into fewer entries.
 fn append_entries(cluster: &mut Cluster, leader: HostId, count: usize, bytes: usize) {
     cluster.call(leader, |replica| async move {
         let clock = replica.node.clock();
