@@ -41,8 +41,8 @@ pub struct Stamp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Millis(pub u64);
 
-/// The maximum difference between a wall-clock duration and its log-time duration for the former to be trusted. Log
-/// time advances in ticks of 100 ms.
+/// How far a duration measured by the wall clock may differ from the same duration on the cluster's logical clock,
+/// which advances in ticks of 100 ms. Beyond this, the wall clock is not trusted.
 const WALL_CLOCK_TOLERANCE: Millis = Millis(200);
 
 impl Moment {
@@ -51,8 +51,10 @@ impl Moment {
         Stamp { at: self.at, wall_ms: self.wall_ms }
     }
 
-    /// Returns the duration since `earlier`, for display and statistics but never for decisions. Log time advances in
-    /// ticks, so the more precise wall clock is used if one leader stamped both moments and the two clocks agree.
+    /// Returns the duration since `earlier`. Use it for display and statistics, but never for decisions.
+    ///
+    /// The cluster's logical clock advances in ticks, so the more precise wall clock is used if both moments are in the
+    /// same Raft term and the two clocks agree.
     pub fn since(self, earlier: Self) -> Millis {
         let log = self.at.since(earlier.at);
         match self.wall_ms.checked_sub(earlier.wall_ms) {

@@ -47,8 +47,8 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(10 * 60);
 /// How long a runner has to take a waiting job before it is replaced. When two runners ask Gitea 1.25 for the same job,
 /// the loser may not be offered another until a new job is queued. GitHub's runners are also known to miss jobs.
 const JOB_PICKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long after a runner was last seen running a job the runner software is still assumed to work. Running jobs are
-/// confirmed more often than this.
+/// How long the runner software is assumed to work after any runner was last seen running a job. Running jobs are
+/// checked more often than this.
 const RECENT_SUCCESS_WINDOW: Duration = Duration::from_secs(60);
 /// The timeout for each step of a shutdown: first waiting for idle runners to exit or for the last runners to be
 /// unregistered, and then notifying the CI server.
@@ -66,7 +66,8 @@ pub(crate) struct AutoscalingEngine<S, F> {
     runners: RefCell<Vec<Rc<Runner>>>,
     /// The jobs that the CI server reported in the last poll, or `None` while it is unreachable.
     demand: RefCell<Option<PolledJobs>>,
-    /// The IDs of the jobs that have been taken since the current poll began, whose response may still list them.
+    /// The IDs of the jobs that runners have taken since the current poll of the CI server began. The poll's response
+    /// may still list them as waiting.
     taken_during_poll: RefCell<HashSet<String>>,
     /// The backoff state of each group of interchangeable jobs: its number of consecutive failures, and the time until
     /// which no runner is started for it.
@@ -308,7 +309,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         self.last_success.get().is_some_and(|time| time.elapsed() < RECENT_SUCCESS_WINDOW)
     }
 
-    /// Removes a job from the waiting list, in case the last poll or the current one still includes it.
+    /// Removes a job from the list of jobs that wait for a runner, and keeps a poll of the CI server that is already in
+    /// flight from adding it back.
     pub(crate) fn remove_waiting_job(&self, job: &CiJob) {
         if job.id.is_empty() {
             return;
@@ -319,8 +321,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         }
     }
 
-    /// Records a runner's job, and saves it before returning, because the CI server may not report it again after a
-    /// restart.
+    /// Records which job a runner has taken. It is saved to the runner's state file immediately, because the CI server
+    /// may not report it again after this process restarts.
     pub(crate) fn record_job(&self, runner: &Runner, job: CiJob) {
         self.remove_waiting_job(&job);
         if runner.set_job(job)

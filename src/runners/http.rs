@@ -84,7 +84,8 @@ pub(crate) enum CiToken {
 }
 
 impl CiToken {
-    /// Loads the token from the file given by `flag`, or else from the environment variable.
+    /// Loads the token from `file`, or from the environment variable named `variable` if no file is given. `flag` is
+    /// the name of the file's command-line option, for error messages.
     pub(crate) fn load(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Error> {
         let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
             (Some(file), _) => Self::from_file(file, flag)?,

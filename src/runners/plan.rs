@@ -105,8 +105,8 @@ pub(crate) fn plan_scaling<'a>(
     ScalingPlan { missing: missing.into_iter().map(|(.., job)| job).collect(), surplus }
 }
 
-/// Returns the number of jobs that a pool can take. A pool with managed hosts grows only for jobs that wait in its
-/// queue, so it takes more than it has workers.
+/// Returns how many CI jobs to accept at a time for a pool, which is normally its number of workers in service. A pool
+/// that adds hosts on demand gets more jobs than that, because it grows only when jobs wait in its queue.
 pub(crate) fn capacity(pool: &remuda_wire::v1::Pool) -> usize {
     let workers = pool.workers.unwrap_or_default();
     let in_service = (workers.available + workers.ready + workers.busy + workers.cleaning) as usize;

@@ -20,7 +20,8 @@ use crate::plan::RunnerState;
 use crate::source::{CiJob, JobResult, RunnerRegistration};
 use output::RunnerOutput;
 
-/// The minimum time that a runner must stay up to count as started, when no CI server can say that it took a job.
+/// How long a runner must stay up to count as having started successfully. This is used when no CI server confirms that
+/// the runner took a job.
 pub(crate) const FAILED_START_WINDOW: Duration = Duration::from_secs(10);
 
 /// A runner's position in its lifecycle.

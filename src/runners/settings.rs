@@ -118,7 +118,8 @@ pub struct BuildkiteSettings {
 pub struct CommandSettings {
     /// The runner's command and its arguments. It must not be empty.
     pub command: Vec<String>,
-    /// The same variables as in [`EngineSettings::env`], from which a known runner's server and token are read.
+    /// The runner's environment variables, as in [`EngineSettings::env`]. If the command is GitLab's runner, its server
+    /// URL and token are looked up here.
     pub env: HashMap<String, String>,
     /// The number of runners to keep running, whether busy or idle.
     pub count: usize,

@@ -25,7 +25,8 @@ case $program in /*) ;; *) program=$PWD/${program#./} ;; esac
 mkdir -p "$HOME/runner" && cd "$HOME/runner" || exit
 "#;
 
-/// The part of every launch script that makes the worker behave like an ordinary CI machine.
+/// The part of every runner's launch script that sets up the CA certificates and directory permissions that CI jobs
+/// expect.
 ///
 /// Node.js, which runs most actions, ignores the system's CAs unless it is pointed to them. In a fresh root, which is
 /// recognized by its paths, steps that switch to another user must be able to reach the checkout and the tools below

@@ -59,8 +59,10 @@ pub(crate) trait CiSystem {
         Ok(JobStatus::Unknown)
     }
 
-    /// Returns the job of a runner that exited with `status` or was lost, or `None` if it had no job. A missing result
-    /// may be filled in by a later call or poll.
+    /// Determines which job a runner had, after the runner has ended. Returns `None` if it had no job.
+    ///
+    /// `status` is the runner's exit status, or `None` if the runner was lost. If the job has no result yet, a later
+    /// call or poll may supply it.
     async fn outcome(&self, runner: &RunnerRegistration, status: Option<u8>) -> Result<Option<CiJob>, CiServerError>;
 
     /// Removes a runner's registration from the CI server, if it still exists.
@@ -73,9 +75,10 @@ pub(crate) trait CiSystem {
         Ok(())
     }
 
-    /// Handles a runner that was launched but never took its job. A CI system that can fail a job does so after a few
-    /// attempts, unless other runners are working: then the worker is at fault, and the job should wait for another
-    /// one.
+    /// Reports that a runner was launched for a job but never took it.
+    ///
+    /// If the CI system can mark a job as failed, the implementation does so after a few attempts. It does not while
+    /// other runners are working, because the worker is then at fault, and the job should wait for another one.
     async fn report_failed_start(
         &self,
         _job: &CiJob,
@@ -94,8 +97,8 @@ pub(crate) trait CiSystem {
 /// The description of a CI system's runner program.
 #[derive(Debug, Default)]
 pub struct RunnerProgram {
-    /// The program's possible paths within the `--software` directory, which may be followed by a version. Empty if the
-    /// user supplies the command.
+    /// The program's possible paths within the `--software` directory. The actual file name may have a version suffix.
+    /// Empty if the user supplies the command.
     pub(crate) relative_paths: &'static [&'static str],
     /// The hidden files in the `--software` directory that configure the runner and are uploaded with it.
     pub(crate) settings_files: &'static [&'static str],
@@ -165,8 +168,8 @@ impl CiJob {
         self
     }
 
-    /// Gives the job the caches of a repository or pipeline. Use this only if the runner cannot take jobs from
-    /// elsewhere, because jobs can leave anything in caches.
+    /// Labels the job so that it shares its caches on the workers with other jobs of the repository or pipeline `name`.
+    /// Use this only if the runner cannot take jobs from elsewhere, because a job can poison the caches.
     pub(crate) fn with_repository_caches(self, server: &str, name: &str) -> Self {
         self.with_label(
             "job-key",

@@ -226,8 +226,8 @@ impl Access {
         Ok(())
     }
 
-    /// Reserves `count` slots in the quota of pending commands of the current caller's account. Returns `None` if the
-    /// caller has no account.
+    /// Charges `count` commands to the calling account's quota of writes in flight, until the returned guard is
+    /// dropped. Returns `None` if the caller has no account.
     ///
     /// # Errors
     /// Fails with TOO_MANY_CALLS if the quota is exhausted.
@@ -244,7 +244,8 @@ impl Access {
         self.take_wait_of_size(0)
     }
 
-    /// Works like [`Self::take_wait`], but reserves one more slot for every 4 KiB of the request's size, `bytes`.
+    /// Charges an acquire request of size `bytes` to the calling account's quota of calls that wait for a worker.
+    /// Unlike with [`Self::take_wait`], it counts as one more call for every 4 KiB.
     pub(crate) fn take_wait_of_size(&self, bytes: usize) -> Result<Option<Share>, Failure> {
         let count = 1 + bytes / quota::SMALL_REQUEST_BYTES;
         caller().account().map(|proposer| self.quotas.take_waiting_acquires(&proposer.account, count)).transpose()
@@ -256,7 +257,8 @@ impl Access {
         if caller.is_trusted() { Ok(None) } else { self.quotas.take_bytes(caller.quota_account(), class, bytes) }
     }
 
-    /// Reserves one of the client port's `port_limit` connections for the caller.
+    /// Charges one connection to the quota of the caller's account. That quota is a share of `port_limit`, the total
+    /// number of connections that the client port accepts.
     pub(crate) fn take_connection(&self, caller: &Caller, port_limit: usize) -> Result<Share, Failure> {
         self.quotas.take_connection(caller.quota_account(), port_limit)
     }
@@ -279,7 +281,8 @@ impl Access {
         })
     }
 
-    /// Writes a call to the audit log if it was denied or is a privileged call by a named caller.
+    /// Writes a call to the audit log if it was denied, or if an identified caller used a privileged method. Other
+    /// calls are not logged.
     pub fn record(&self, caller: Option<&Caller>, method: &str, origin: Origin, code: Code) {
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         let notable = |caller: &Caller| {

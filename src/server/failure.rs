@@ -96,7 +96,8 @@ impl Failure {
         self
     }
 
-    /// Creates a DEADLINE_PASSED failure. Pass `unknown` as true if a command was already submitted.
+    /// Creates a DEADLINE_PASSED failure. Set `unknown` if the call may still take effect, because its command was
+    /// already submitted to Raft.
     pub fn deadline(unknown: bool) -> Self {
         let mut failure = Self::new(reasons::DEADLINE_PASSED, "the call's deadline passed");
         failure.unknown = unknown;
@@ -311,7 +312,8 @@ fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
     }
 }
 
-/// Adds error metadata for the refused commands that concern request ids, queued acquires, accounts or the cluster.
+/// Copies the details of `refusal` into the failure's metadata, if it concerns a request id, a queued acquire, an
+/// account or the cluster. For any other refusal, returns `failure` unchanged.
 fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
     match refusal {
         Refusal::WaiterDropped { request }

@@ -123,8 +123,9 @@ impl Hub {
         RecentEvents::Batches { batches, through }
     }
 
-    /// Returns the number of batches from revision `next` onward, and `true` if `next` has already left the ring
-    /// buffer. Each revision that has left it counts as one batch.
+    /// Measures the backlog of a watcher whose next unread revision is `next`. Returns the number of unread revisions
+    /// that have events, and `true` if `next` has already been evicted from the buffer of recent events. Every evicted
+    /// revision is assumed to have events.
     pub fn behind(&self, next: Revision) -> (usize, bool) {
         let (ring, _) = &*self.ring.lock();
         let evicted = usize::try_from((ring.floor().0 + 1).saturating_sub(next.0)).unwrap_or(usize::MAX);
@@ -219,7 +220,8 @@ impl Inbox {
         }
     }
 
-    /// Marks `key` as changed. Returns `true` if the inbox was empty before.
+    /// Records that the worker, session or queued acquire `key` has had an event. Returns `true` if the subscriber had
+    /// no unread notifications before.
     fn mark_changed(&self, key: Key) -> bool {
         let mut dirty = self.dirty.lock();
         let was_empty = dirty.is_empty();

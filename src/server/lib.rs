@@ -204,7 +204,8 @@ async fn run_with_raft_runtime(
     }
 }
 
-/// Tells the service manager when the replica has started, and from then on logs why it is not ready.
+/// Tells the service manager, such as systemd, when the replica has started. From then on, logs the reason whenever the
+/// replica is not ready to serve.
 ///
 /// The startup first reports progress once the ports are bound and the data is open, so that only other replicas can
 /// still be missing. Waiting for those would keep a cluster's first replica from starting.

@@ -182,8 +182,10 @@ impl Metrics {
         self.replication.count_failed_proposal(error);
     }
 
-    /// Records the duration of the steps in an agent's cleaning receipt. The verdict is counted by
-    /// [`Self::count_event`], because only the event says whether the cleaning followed a lease.
+    /// Records the duration of each step in an agent's report on cleaning a worker (a receipt).
+    ///
+    /// The cleaning's result is counted by [`Self::count_event`] instead, because only the event says whether the
+    /// cleaning followed a lease.
     pub fn count_receipt(&self, receipt: &ReceiptView<'_>, _verdict: &Verdict) {
         self.pools.count_receipt(receipt);
     }
@@ -208,7 +210,7 @@ impl Metrics {
         self.calls.open_watch(kind)
     }
 
-    /// Counts an applied event.
+    /// Updates the pool metrics with an event that the state machine has produced.
     pub fn count_event(&self, event: &Event) {
         self.pools.count_event(event);
     }

@@ -27,7 +27,8 @@ use crate::store::changes::Changes;
 use crate::store::row::{RowKeyWriter, Table as Tag};
 use crate::store::slots::{Slot, Slots};
 
-/// The hash of a row for the state digest. Zero means that there is no row.
+/// The hash of one row. The hashes of all rows add up to the state's checksum (digest). Zero means that there is no
+/// row.
 pub(crate) type RowHash = u128;
 
 /// A table key that can be encoded for durable storage.
@@ -98,7 +99,7 @@ impl<K: RowKey, V: Serialize> Table<K, V> {
         self.order.range(range).map(|(key, at)| (key, self.value(*at)))
     }
 
-    /// Returns all rows in key order, each with its slot.
+    /// Returns all rows in key order, each with the index of the storage slot that holds it.
     pub(crate) fn iter_slots(&self) -> impl Iterator<Item = (u32, &K, &V)> {
         self.order.iter().map(|(key, at)| (*at, key, self.value(*at)))
     }
@@ -116,8 +117,8 @@ impl<K: RowKey, V: Serialize> Table<K, V> {
         self.order.insert(key.clone(), self.rows.add(key, value));
     }
 
-    /// Builds the key order after loading. The rows arrive nearly sorted, so a bulk build is much faster than inserting
-    /// each.
+    /// Builds the sorted index of keys, once all stored rows have been loaded. The rows arrive nearly sorted, so a bulk
+    /// build is much faster than inserting each.
     pub(crate) fn finish_loading(&mut self) {
         self.order = self.rows.slots.iter().map(|(at, slot)| (slot.key.clone(), at)).collect();
     }
@@ -139,7 +140,7 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         (self.hasher.hash_one(key) >> 32) as u32
     }
 
-    /// Returns the slot of the row with this key.
+    /// Returns the index of the storage slot that holds the row with this key, or `None` if there is no such row.
     #[inline]
     pub(crate) fn find(&self, key: &K) -> Option<u32> {
         // Try the last changed row first. A command looks up the same row repeatedly, and many tables have only one
@@ -170,7 +171,8 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.slots.get(self.find(key)?).map(|slot| &slot.key)
     }
 
-    /// Returns the table's own copy of `key`, and makes further lookups of that row fast.
+    /// Returns the table's own copy of `key`, so that the caller can share its strings. Also remembers the row, so that
+    /// the next lookup tries it first.
     pub(crate) fn stored_key_cached(&mut self, key: &K) -> Option<&K> {
         self.last = self.find(key)?;
         self.slots.get(self.last).map(|slot| &slot.key)
@@ -210,8 +212,8 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
             .insert_unique(SlotRef::widen_hash(hash), SlotRef { hash, at }, |place| SlotRef::widen_hash(place.hash));
     }
 
-    /// Loads a stored row with its known hash, and returns the change in the state digest. The row can be looked up
-    /// immediately, but is iterated only after [`Table::finish_loading`].
+    /// Adds a row that was read from disk, whose `hash` is already known, and returns the amount to add to the state's
+    /// checksum. The row can be looked up immediately, but is iterated only after [`Table::finish_loading`].
     pub(crate) fn load(&mut self, key: K, value: V, hash: RowHash) -> u128 {
         let place = self.hash(&key);
         let before = self.find(&key);
@@ -230,23 +232,26 @@ impl<K: RowKey, V: Serialize> Rows<K, V> {
         self.slots.remove(at)
     }
 
-    /// Hashes the changed rows and returns the change in the state digest. See [`Slots::hash_changed_rows`].
+    /// Rehashes the changed rows, and returns the amount to add to the state's checksum. See
+    /// [`Slots::hash_changed_rows`].
     pub(crate) fn hash_changed_rows(&mut self, buffer: &mut Vec<u8>) -> u128 {
         self.slots.hash_changed_rows(buffer)
     }
 
-    /// Writes the changed rows. See [`Slots::write`].
+    /// Adds the rows that changed since the last call to the write batch `changes`, and returns the amount to add to
+    /// the state's checksum. See [`Slots::write`].
     pub(crate) fn write(&mut self, changes: &mut Changes) -> u128 {
         self.slots.write(changes)
     }
 
-    /// Returns an upper bound on the unwritten changes. See [`Slots::changes_count`].
+    /// Returns an upper bound on the number of rows that were changed or removed since the table was last written. See
+    /// [`Slots::changes_count`].
     pub(crate) fn changes_count(&self) -> usize {
         self.slots.changes_count()
     }
 
-    /// Returns the amount by which hashing the changed rows would change the state digest. See
-    /// [`Slots::pending_digest_delta`].
+    /// Returns the amount that rehashing the changed rows would add to the state's checksum, without modifying
+    /// anything. See [`Slots::pending_digest_delta`].
     pub(crate) fn pending_digest_delta(&self) -> u128 {
         self.slots.pending_digest_delta()
     }

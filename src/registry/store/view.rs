@@ -25,7 +25,7 @@ use crate::store::job_index::EndedJobFilter;
 use crate::store::state::State;
 use crate::time::LogTime;
 
-/// The number of workers, queued requests and label classes in a pool.
+/// The numbers of workers, queued requests and distinct sets of worker labels in a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PoolCounts {
     /// The number of workers in each state, in the order of [`StateKind::ALL`](crate::model::worker::StateKind::ALL).
@@ -47,15 +47,15 @@ impl State {
         self.group().feature_level
     }
 
-    /// Converts a log time to the leader's wall-clock time in Unix milliseconds, for display. It assumes that log time
-    /// does not pause between `at` and now.
+    /// Converts a time on the cluster's logical clock to the leader's wall-clock time in Unix milliseconds, for
+    /// display. It assumes that the logical clock does not pause between `at` and now.
     pub fn wall_ms(&self, at: LogTime) -> u64 {
         let group = self.group();
         (group.wall_ms + at.since(group.log_time).0).saturating_sub(group.log_time.since(at).0)
     }
 
-    /// Returns the state digest that a majority of voters reported at revision `mark`, if that comparison is still
-    /// stored.
+    /// Returns the checksum that a majority of voters reported for their state at the revision `mark`. Returns `None`
+    /// if no majority has agreed, or if no comparison of checksums is stored for that revision.
     pub fn reported(&self, mark: Revision) -> Option<Digest> {
         self.marks.get(&mark)?.agreed
     }
@@ -65,7 +65,7 @@ impl State {
         self.marks.iter().next_back().map(|(revision, _)| *revision)
     }
 
-    /// Returns the revision up to and including which events have been trimmed.
+    /// Returns the revision up to and including which old events have been deleted from the event history.
     pub fn events_trimmed(&self) -> Revision {
         self.group().events_trimmed
     }
@@ -75,8 +75,11 @@ impl State {
         self.cold.events_count()
     }
 
-    /// Returns the return IDs of up to `limit` ended jobs that may match `filter`, newest first, starting below
-    /// `before`. Texts are compared by their hashes, so the caller must read each job's row
+    /// Searches the job history for up to `limit` jobs that may match `filter`, and returns their IDs, newest first.
+    /// Only IDs below `before` are considered.
+    ///
+    /// A job is identified by the ID that was assigned when its worker was given back for cleaning (the return ID).
+    /// Texts are compared by their hashes, so the caller must read each job's row
     /// ([`ended_job_key`](crate::row::ended_job_key)) and check it. Unlike the other queries, this scans a summary of
     /// each ended job.
     pub fn find_ended_jobs(&self, filter: EndedJobFilter<'_>, before: Token, limit: usize) -> Vec<Token> {
@@ -93,7 +96,7 @@ impl State {
         self.pools.iter().map(|(_, pool)| pool)
     }
 
-    /// Returns the number of workers, queued requests and classes in a pool.
+    /// Returns the numbers of workers, queued requests and distinct sets of worker labels in a pool.
     pub fn pool_counts(&self, id: &PoolId) -> Option<PoolCounts> {
         let index = self.index.pools.get(id)?;
         Some(PoolCounts { by_state: index.counts, waiting: index.waiting, classes: index.classes.len() as u64 })
@@ -116,15 +119,17 @@ impl State {
         self.workers.get(id)
     }
 
-    /// Returns `true` if the worker is in Maintenance only because of a suspended probe, in which case it is retried
-    /// immediately.
+    /// Returns `true` if the worker is in Maintenance only because it failed a health probe that the pool's circuit
+    /// breaker has suspended. Such a worker is retried immediately.
     pub(crate) fn waits_for_suspended_probe(&self, worker: &Worker) -> bool {
         let breakers = self.pools.get(&worker.id.pool).map(|pool| &pool.breakers);
         worker.failed_probe().zip(breakers).is_some_and(|(probe, breakers)| is_suspended(breakers, probe))
     }
 
-    /// Returns the initial version number, and thus the etag, of a new pool or worker. In a restored cluster it exceeds
-    /// any that the old cluster can have issued, since the backup may lack a pool that a client has seen.
+    /// Returns the version number, which is also the etag, with which a new pool or worker starts.
+    ///
+    /// In a cluster that was restored from a backup, it exceeds any version that the old cluster can have issued,
+    /// because a client may hold the etag of a pool that the backup lacks.
     pub(crate) fn first_generation(&self) -> u64 {
         self.lineage.get(&()).map_or(1, |lineage| lineage.begins_after.0)
     }
@@ -134,8 +139,8 @@ impl State {
         self.lineage.get(&()).is_some_and(|lineage| epoch < lineage.first_token)
     }
 
-    /// Returns `true` if the worker has a lease from before a restore and its agent has not opened a session since.
-    /// Only the agent knows whether that lease is still current.
+    /// Returns `true` if the worker's lease was restored from a backup and the worker's agent has not reconnected since
+    /// the restore. Only the agent knows whether that lease is still current.
     pub fn awaits_agent(&self, worker: &Worker) -> bool {
         let Some(lineage) = self.lineage.get(&()) else { return false };
         let opened = self.agents.get(&worker.agent).map(|agent| agent.opened.revision);
@@ -143,7 +148,8 @@ impl State {
         away && worker.lease().is_some_and(|lease| lease.epoch < lineage.first_token)
     }
 
-    /// Returns the failure record of a job key, or `None` if no dirty workers are counted against it.
+    /// Returns the record of the workers that were left dirty by jobs with this key, which is a label that groups
+    /// related jobs. Returns `None` if no workers are counted against the key.
     pub fn job_key(&self, id: &JobKeyId) -> Option<&JobKey> {
         self.job_keys.get(id)
     }
@@ -153,7 +159,7 @@ impl State {
         self.job_keys.iter()
     }
 
-    /// Returns the number of a pool's job keys that have dirty workers counted against them.
+    /// Returns how many of a pool's job keys (labels that group related jobs) are on record for leaving workers dirty.
     pub fn job_keys_of(&self, pool: &PoolId) -> u64 {
         self.index.pools.get(pool).map_or(0, |index| index.job_keys)
     }
@@ -227,7 +233,7 @@ impl State {
         ids.map(|id| self.workers.get(id).expect("the index lists only workers that exist"))
     }
 
-    /// Returns the number of workers that ending this session would affect, without scanning them.
+    /// Returns the number of workers that belong to the agent with this session, without scanning them.
     pub fn workers_in(&self, session: SessionId) -> usize {
         let agent = self.agent_of_session(session);
         agent.and_then(|agent| self.index.agent_workers.get(agent)).map_or(0, BTreeSet::len)
@@ -253,8 +259,8 @@ impl State {
         self.waiters.iter().map(|(_, waiter)| waiter)
     }
 
-    /// Counts the workers of a pool that an acquire could get, by state in the order of
-    /// [`StateKind::ALL`](crate::worker::StateKind::ALL).
+    /// Counts the workers of a pool that match `selector`, and `name` if it is given. Returns one count per worker
+    /// state, in the order of [`StateKind::ALL`](crate::worker::StateKind::ALL).
     #[doc(hidden)]
     pub fn count_matching_workers(&self, pool: &PoolId, name: Option<&Arc<str>>, selector: &Selector) -> [u64; 7] {
         let mut counts = [0; 7];
@@ -281,12 +287,13 @@ impl State {
         self.index.pools.get(pool).is_some_and(|index| index.wait_queues.keys().any(|(_, count)| *count > 1))
     }
 
-    /// Returns the waiter of a request, if the request is still waiting.
+    /// Returns the ID of an acquire request's entry in its pool's queue, or `None` if the request is not waiting for a
+    /// worker.
     pub fn waiter_of(&self, request: &RequestId) -> Option<WaiterId> {
         if let Record::Waiting { waiter } = self.outcome(request)?.record { Some(waiter) } else { None }
     }
 
-    /// Returns the stored response of a request, if any.
+    /// Returns the response that is stored for a request so that a retry gets the same result, if there is one.
     pub fn outcome(&self, request: &RequestId) -> Option<&OutcomeRow> {
         self.outcomes.get(self.client_slot_of(request), request)
     }
@@ -311,7 +318,8 @@ impl State {
         self.outcomes.sequence_numbers_of(self.clients.find(client))
     }
 
-    /// Returns the details of a worker's current lease, or `None` if `epoch` is not that lease's epoch.
+    /// Returns the details of a worker's current lease, or `None` if the worker has no lease with the fencing token
+    /// `epoch`.
     pub fn grant(&self, id: &WorkerId, epoch: Token) -> Option<Grant> {
         let worker = self.workers.get(id)?;
         let agent = worker.session.and_then(|_| self.agents.get(&worker.agent));

@@ -45,12 +45,13 @@ const MAX_RATE_LIMIT_RETRIES: usize = 5;
 /// The longest time that a call waits for a rate limit to reset. It is short because the runner keeps its worker while
 /// it waits.
 const MAX_RATE_LIMIT_WAIT: Duration = Duration::from_secs(5);
-/// The maximum number of distinct agent rules that are logged as not matching these agents.
+/// The maximum number of distinct log messages about jobs that require an agent tag that our Buildkite agents lack.
 const MAX_LOGGED_TAG_MISMATCHES: usize = 20;
 /// How long Buildkite keeps a job reserved for this process. If no agent acquires the job in that time, Buildkite lists
 /// it again.
 const RESERVATION_TTL: Duration = Duration::from_secs(60);
-/// How long a job's failed starts are remembered once it is neither reserved nor listed.
+/// How long the failed attempts to start an agent for a job are remembered after this process's reservation of the job
+/// has expired. They are kept longer if Buildkite still lists the job in its queue.
 const START_ATTEMPTS_RETENTION: Duration = Duration::from_secs(10 * 60);
 /// The number of times that a Buildkite agent may fail to start for a job before the job is marked as failed.
 const MAX_FAILED_STARTS: u32 = 3;

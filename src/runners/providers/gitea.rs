@@ -173,8 +173,8 @@ impl Gitea {
         response
     }
 
-    /// Resolves the URL into a server and a scope. Gitea may be served under a path, so this probes to find where its
-    /// base URL ends.
+    /// Splits the configured URL into Gitea's base URL and the repository, owner or whole instance whose jobs are run.
+    /// Gitea may be served under a path, so this sends requests to find where its base URL ends.
     async fn resolve_scope(&self) -> Result<&GiteaScope, CiServerError> {
         if let Some(gitea_scope) = self.place.get() {
             return Ok(gitea_scope);
@@ -248,8 +248,8 @@ impl Gitea {
         self.list(&format!("{}/actions/jobs?status={status}&", self.resolve_scope().await?.scope)).await
     }
 
-    /// Converts a job from Gitea's API into a [`CiJob`]. The job's API path becomes its ID, and the repository,
-    /// organization or other scope in which its runner is registered becomes its group.
+    /// Converts a job from Gitea's API into a [`CiJob`], using the job's API path as its ID. Its `group` field is set
+    /// to the repository, organization or other Gitea scope in which its runner will be registered.
     fn job_from_listing(&self, gitea_scope: &GiteaScope, listed: &ListedJob) -> CiJob {
         let id = listed.url.rsplit_once("/api/v1/").map(|(_, path)| path.to_owned()).unwrap_or_default();
         let repository =
@@ -303,8 +303,8 @@ impl Gitea {
     }
 }
 
-/// Returns a placeholder job for a runner that can take any job in the Gitea scope `group`. If that scope is a single
-/// repository, the job gets the repository's caches.
+/// Returns a placeholder that stands for any job in `group`, which is the API path of a Gitea scope such as
+/// `orgs/NAME`. If that scope is a single repository, the job may use that repository's caches on the workers.
 fn placeholder_job_for_scope(gitea_scope: &GiteaScope, group: String) -> CiJob {
     let job = match group.strip_prefix("repos/") {
         // Gitea's names are case-insensitive.

@@ -218,7 +218,8 @@ impl Github {
         }
     }
 
-    /// Waits for the next message, acquires the jobs that it offers, and returns its job events.
+    /// Long-polls GitHub for the next message, claims the jobs that it lists as available, and returns its job events.
+    /// `capacity` tells GitHub how many jobs it may assign at a time.
     async fn next_job_events(&self, capacity: usize) -> Result<Vec<Value>, CiServerError> {
         let poll = async |session: &MessageSession| {
             let request = self.service.http.request(Method::GET, &session.message_queue_url).timeout(LONG_POLL_TIMEOUT);

@@ -111,8 +111,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         self.changed.notify_one();
     }
 
-    /// Records the job's result in the cluster. This must happen before the worker is returned, because the cluster
-    /// lists a returned job as succeeded unless it has been told otherwise.
+    /// Records a CI job's result in the Remuda cluster. Call this before giving the worker back, because the cluster
+    /// otherwise lists the job as succeeded.
     ///
     /// The cluster has no state for an unknown result, so such a job is stopped with a reason that says so.
     async fn publish_result(&self, lease: &Lease, mut known: RunnerRegistration) {

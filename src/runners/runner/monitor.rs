@@ -62,8 +62,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         }
     }
 
-    /// Records the runner's job in the cluster, and shuts the runner down when asked to. Returns once the runner is
-    /// removed or has to be given up on.
+    /// Watches over a started runner: keeps the job name on its lease up to date, and shuts the runner down on request.
+    /// Returns once the CI server has removed the runner or the runner is considered lost.
     async fn monitor(&self, runner: &Runner, lease: &Lease, execution: &Execution) -> RunnerEnd {
         let mut described = None;
         let mut is_signalled = false;

@@ -15,7 +15,8 @@ use tonic::Code;
 
 /// The minimum time between two log lines for the same denial.
 const DENIAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of callers whose recent denials are tracked separately. Any further ones share a line.
+/// The maximum number of callers whose denied calls are rate-limited separately in the audit log. All further callers
+/// share one rate limit.
 const MAX_TRACKED_DENIALS: usize = 1_000;
 
 /// The audit record of one call.
@@ -82,8 +83,8 @@ impl RecentDenials {
         }
     }
 
-    /// Counts a denial. Returns how many were suppressed since the last log line, or `None` if this one should be
-    /// suppressed too.
+    /// Counts a denied call and decides whether to log it. Returns `None` if the same denial was logged recently.
+    /// Otherwise returns the number of repeats that were suppressed since it was last logged.
     fn count_denial(&self, actor: &str, code: Code, now: Instant) -> Option<u64> {
         let mut known = self.0.lock();
         if known.len() >= MAX_TRACKED_DENIALS {

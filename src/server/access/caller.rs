@@ -70,8 +70,9 @@ pub(super) enum Identity {
 }
 
 impl<'a> About<'a> {
-    /// Returns the resource to authorize for a list or watch of `parent`. A call for all pools needs no access to any
-    /// particular one, because its results leave out the pools that the caller may not see.
+    /// Returns the resource that a caller must have access to in order to list or watch `parent`, which is a worker, a
+    /// pool or all pools. A call for all pools needs none, because its results leave out the pools that the caller may
+    /// not see.
     pub(crate) fn filtered(parent: &'a Parent) -> Self {
         if *parent == Parent::All { Self::None } else { parent.into() }
     }
@@ -169,7 +170,7 @@ pub fn check_team(node: &Node, pool: &PoolId, team: Option<&str>) -> Result<(), 
     })
 }
 
-/// Checks that the caller presents each lease's secret or has the client role.
+/// Checks that the caller may renew the given leases. It must present each lease's secret or have the client role.
 ///
 /// Renewals from all callers are proposed in one batch, so the leader cannot authorize them per account. The account is
 /// therefore checked here, after a read barrier that covers every earlier write.
@@ -368,8 +369,10 @@ impl Caller {
         }
     }
 
-    /// Checks that the caller presents the lease's secret or has the client role. For a client, the registry checks the
-    /// secret later. A removed or expired account is rejected, even on a stream that it opened earlier.
+    /// Checks that the caller may act on a lease, because it presents the lease's secret or has the client role.
+    ///
+    /// For a caller with the client role, the state machine checks the secret later. A removed or expired account is
+    /// rejected, even on a stream that it opened earlier.
     fn authorize_lease_holder(
         &self,
         state: &State,
@@ -392,8 +395,8 @@ impl Caller {
         self.authorize(state, now, Rule::Role(Role::Client), worker).inspect_err(|_| self.record_resource(worker))
     }
 
-    /// Authorizes a batch of requests. Returns the allowed requests, each with the caller's name recorded as the one
-    /// who issued it, and one authorization result for each original request.
+    /// Authorizes a batch of requests, and records the caller as the issuer of those that are allowed. Returns the
+    /// allowed requests, and one authorization result for each original request.
     pub fn admit_all(&self, node: &Node, requests: Vec<Request>) -> (Vec<Request>, Vec<Result<(), Failure>>) {
         self.admit_if(node, requests, |_, _| Ok(()))
     }

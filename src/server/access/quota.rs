@@ -90,7 +90,8 @@ impl Quotas {
         }
     }
 
-    /// Reserves the size of a request. Returns `None` if the request is too small to be counted.
+    /// Charges a request's size to the account's quota of request bytes in flight. Returns `None` if the request is too
+    /// small to be counted.
     pub(super) fn take_bytes(
         &self,
         account: &AccountId,

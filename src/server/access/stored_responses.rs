@@ -14,13 +14,16 @@ use remuda_registry::{AccountId, Command, LogTime, Request, State};
 use super::quota::quota_error;
 use crate::failure::Failure;
 
-/// The number of responses that one account may store through this replica once the cluster's table of responses for
-/// retries is half full. The table has room even if the account does so on seven replicas.
+/// The maximum number of responses that one account may add, through this replica, to the table from which the cluster
+/// serves retried writes. The limit applies only once that table is half full.
+///
+/// The table has room even if the account reaches this limit on seven replicas.
 const MAX_STORED_RESPONSES: usize = OUTCOMES_MAX / 20;
 /// The precision with which the expiry of responses is tracked.
 const SLOT_MS: u64 = 10_000;
 
-/// The number of responses that each account has added, by the time slot in which they expire.
+/// Counts how many responses the cluster stores for each account in case its writes are retried. The counts are grouped
+/// by the time at which the responses expire.
 #[derive(Default)]
 pub(super) struct StoredResponses(Mutex<BTreeMap<u64, HashMap<AccountId, usize>>>);
 

@@ -248,7 +248,8 @@ impl LiveStream {
         }
     }
 
-    /// Queues a `state` message if one is due, and a `stale` message if this replica has no leader.
+    /// Queues a `state` message with the pool summaries for the browser, unless the same summaries were sent recently.
+    /// Also queues a `stale` message if this replica has no contact with a leader.
     fn poll_state(&mut self) {
         self.state_polled_at = Instant::now();
         let stale = !self.replica.health.has_contact();
@@ -303,7 +304,7 @@ impl LiveStream {
         pools.iter().filter_map(|pool| to_json("remuda.v1.Pool", pool)).collect()
     }
 
-    /// Queues messages for the changes since the previous call.
+    /// Queues messages that tell the browser about the new events and changed workers since the previous call.
     fn collect_changes(&mut self) {
         let mut changes = PendingChanges::default();
         loop {

@@ -82,7 +82,8 @@ fn parse_user_token(text: &str) -> Option<AccessToken> {
     AccessToken::parse(text).ok().filter(|token| token.account().agent().is_none())
 }
 
-/// Returns the token, unless accounts are optional and this cluster does not recognize it.
+/// Returns the browser's access token, or `None` if there is none or it should be ignored. A token that this cluster
+/// does not recognize is ignored if the cluster does not require accounts.
 ///
 /// Browsers send a loopback cookie to every port, so it may belong to another cluster. Such a token must not lock the
 /// user out of an open cluster.
@@ -109,8 +110,9 @@ fn cookie_name(prefix: &str, cluster: &str) -> String {
     if cluster.is_empty() { prefix.to_owned() } else { format!("{prefix}-{cluster}") }
 }
 
-/// Builds a response that sets the cookie to `text` for the duration `time`, and clears its secure or plain
-/// counterpart. If `earlier` is true, it also clears the cookies of earlier releases.
+/// Builds a response that sets the sign-in cookie to `text` for `lifetime`. `secure` selects the HTTPS or the plain
+/// HTTP variant of the cookie, and the other variant is cleared. `clear_legacy_cookies` also clears the cookies that
+/// earlier releases set.
 fn set_cookie_response(
     cluster: &str,
     secure: bool,

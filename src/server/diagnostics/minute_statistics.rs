@@ -90,7 +90,7 @@ type ActivityByMinute = BTreeMap<u64, MinuteActivity>;
 struct PoolActivity(BTreeMap<PoolId, ActivityByMinute>);
 
 impl PoolActivity {
-    /// Counts the events of one log entry.
+    /// Adds the events of one log entry to the per-minute statistics of their pools.
     fn add(&mut self, events: &[Event]) {
         let waits = wait_times_by_epoch(events);
         for event in events {
@@ -144,8 +144,11 @@ impl PoolActivity {
     }
 }
 
-/// Returns how long each queued acquire in `events` waited for its lease, keyed by the lease's epoch (fencing token).
-/// The time comes from a `WaiterEnded` event, which follows the granted leases and names the first of them.
+/// Returns how long each queued acquire in `events` waited for a worker, keyed by the epoch (fencing token) of each
+/// lease that it was granted.
+///
+/// A queued request produces one event for each worker that it gets, and then a `WaiterEnded` event. That last event
+/// holds the wait time and the epoch of the request's first lease.
 fn wait_times_by_epoch(events: &[Event]) -> BTreeMap<Token, Millis> {
     let mut found = BTreeMap::new();
     let mut ended = None;
@@ -193,7 +196,8 @@ pub struct Minutes {
 struct ActivityHistory {
     /// The last revision whose events were received.
     through: Revision,
-    /// The revision after which live counting began, or `None` before the first request.
+    /// The revision after which events have been counted as they were applied, or `None` if no caller has asked for the
+    /// statistics yet.
     since: Option<Revision>,
     counted: PoolActivity,
     /// True once the stored events up to the revision `since` have been added to `counted`.
@@ -218,7 +222,8 @@ impl Minutes {
         }
     }
 
-    /// Discards the statistics, because a snapshot replaced the state and the skipped events were not counted.
+    /// Discards the statistics after a Raft snapshot has advanced the state to `revision`. They would be incomplete,
+    /// because the events that the snapshot skipped were not counted.
     pub fn jumped(&self, revision: Revision) {
         *self.history.lock() = ActivityHistory { through: revision, ..ActivityHistory::default() };
     }
@@ -251,8 +256,8 @@ impl Minutes {
         }
     }
 
-    /// Returns a pool's per-minute statistics for the hour up to the minute `now`. Returns `None` if a snapshot has
-    /// replaced the state, so that the stored events must be counted again.
+    /// Returns a pool's per-minute statistics for the hour up to the minute `now`. Returns `None` if they must first be
+    /// rebuilt from the stored events, as after a Raft snapshot has been installed.
     fn last_hour_stats(
         &self,
         pool: &PoolId,
@@ -309,8 +314,8 @@ impl Minutes {
     }
 }
 
-/// Runs `work` while holding the lock, and lets it finish even if the caller is cancelled. Otherwise a backfill that
-/// takes longer than the call timeout would start over with every call.
+/// Runs `work` while holding `lock`, and lets it finish even if the caller is cancelled. Otherwise, work that takes
+/// longer than the call's timeout, such as rebuilding the statistics, would start over with every call.
 async fn run_to_completion<W>(lock: &Arc<tokio::sync::Mutex<()>>, work: W) -> Result<(), Failure>
 where
     W: Future<Output = Result<(), Failure>> + Send + 'static,
@@ -323,8 +328,8 @@ where
     done.await.unwrap_or_else(|_| Err(Failure::stopping()))
 }
 
-/// Computes the statistics of each minute from `first` to `now`, for at most an hour. Works backward from the current
-/// `free` and `waiting` counts.
+/// Computes a pool's statistics for each minute from `first` to `now`, for at most an hour. It starts from the current
+/// numbers of `free` workers and `waiting` requests, and works backward through the changes in `hour`.
 fn minute_series(hour: &ActivityByMinute, first: u64, now: u64, free: u64, waiting: u64) -> Vec<v1::PoolMinute> {
     let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     // The counted events may be a few entries ahead of the state, so a count can come out negative.

@@ -22,12 +22,13 @@ use crate::raft::AppliedEntry;
 /// How long `remuda needs` lists an agent after its last failed attempt to open a session. The agent retries several
 /// times within this period, so it stays listed while the problem lasts.
 const LISTED_WITHOUT_SESSION: Millis = Millis::secs(90);
-/// How long this replica remembers that an agent's workers were refused. It is long because an agent that has a session
-/// does not retry the refused workers while it is cleaning another.
+/// How long this replica remembers that the cluster refused to register an agent's workers. It is long because a
+/// connected agent does not retry the registration while it is cleaning another worker.
 const REFUSAL_RETENTION: Millis = Millis::mins(10);
 /// The maximum number of refused agents that are remembered. `remuda needs` lists no more than this.
 const MAX_REMEMBERED_AGENTS: usize = 1_000;
-/// The maximum number of workers in one suggested command. Once they are dealt with, the next ones are listed.
+/// The maximum number of workers named in a command that `remuda needs` suggests to the operator. Once those are fixed,
+/// it names the next ones.
 const MAX_NAMED_WORKERS: usize = 64;
 
 /// The agents that were recently refused.
@@ -146,8 +147,8 @@ impl RefusedAgents {
 }
 
 impl Remedy {
-    /// Returns the remedy for a refusal, or `None` if there is nothing to do, because the agent's next attempt will
-    /// succeed or it will not try again.
+    /// Chooses what an operator should do about a worker that the cluster refused to register. Returns `None` if no
+    /// action is needed, because the agent's next attempt will succeed or it will not try again.
     fn choose(state: &State, id: &WorkerId, refusal: &Refusal) -> Option<Self> {
         match refusal {
             Refusal::AgentDuplicated { agent } => state.agent(agent)?.session.map(|_| Self::EmptyStateDirectory),

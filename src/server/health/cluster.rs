@@ -43,8 +43,8 @@ mod limits {
     pub(super) const MIN_FLEET_INVITE_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
 }
 
-/// How long before an invite for new hosts expires the health check may start to warn, and how long afterward it may
-/// continue.
+/// The period before and after the expiry of an invite (a credential with which new hosts join) in which the health
+/// check may warn about it.
 pub(super) const INVITE_WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
 
 /// The inputs to the cluster health checks. `None` means unknown.

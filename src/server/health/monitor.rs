@@ -239,16 +239,18 @@ fn invites_near_expiry(state: &State, now: LogTime) -> Vec<InviteFacts> {
     facts.collect()
 }
 
-/// Returns the time since a member's last contact with a leader. It takes the newer of the leader's and the member's
-/// views, because either may be outdated after an election.
+/// Returns the time since a member's last contact with a leader. This is the shorter of `heard_ago`, which the leader
+/// measured, and the time in the member's own `status`, because either may be outdated after an election.
 fn leader_contact_age(heard_ago: Option<Duration>, status: &peer::StatusResponse) -> Option<Duration> {
     let reported = status.contact_age_ms.map(Duration::from_millis);
     heard_ago.into_iter().chain(reported).min()
 }
 
-/// Returns how many entries a member is missing. The member's own report counts too, since a new leader has not heard
-/// from everyone. Earlier acknowledgements are ignored if the member reports an empty log, which means that it lost its
-/// disk.
+/// Returns how many entries of the leader's `log` a member lacks. `heard` is the last index that the member has
+/// acknowledged to this leader.
+///
+/// The index in the member's own `status` is used if it is higher, since a new leader has not heard from everyone. If
+/// the member reports an empty log, it has lost its disk, and `heard` is ignored.
 fn missing_entry_count(heard: Option<u64>, log: LogEnds, status: &peer::StatusResponse) -> u64 {
     behind(log, (status.last_log > 0).then(|| heard.unwrap_or(0).max(status.last_log)))
 }

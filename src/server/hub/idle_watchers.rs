@@ -44,7 +44,8 @@ struct Signals {
 }
 
 impl IdleWatchers {
-    /// Subscribes a stream that has read up to `last_read`. Returns `None` if there are later revisions to read first.
+    /// Registers an idle event stream to be woken by the next event in the pools that `interest` selects. Returns
+    /// `None` if there are already revisions after `last_read`, which the stream must read first.
     pub(super) fn subscribe(&self, interest: &Interest, last_read: Revision) -> Option<NextEvent> {
         let mut signals = self.0.lock();
         if signals.head > last_read {
@@ -65,7 +66,8 @@ impl IdleWatchers {
         Some(NextEvent { receiver, cleanup: Cleanup { all: self.clone(), interest: interest.clone() } })
     }
 
-    /// Wakes the streams that are interested in the events of the next revision.
+    /// Records `revision` as the latest one, and wakes the idle event streams that watch a pool affected by its
+    /// `events`.
     pub(super) fn published(&self, revision: Revision, events: &[Event]) {
         let Signals { head, by_pool, by_scope } = &mut *self.0.lock();
         let previous = std::mem::replace(head, revision);
@@ -105,7 +107,8 @@ impl NextEvent {
         let _ = self.receiver.wait_for(Option::is_some).await;
     }
 
-    /// Ends the subscription, and returns the revision up to which there was no event of interest.
+    /// Ends the subscription, and returns the revision up to which the watched pools had no events. The event stream
+    /// can continue reading after that revision.
     pub(crate) fn skipped_through(self) -> Revision {
         let signals = self.cleanup.all.0.lock();
         self.receiver.borrow().unwrap_or(signals.head)

@@ -46,8 +46,8 @@ mod limits {
     pub(super) const SNAPSHOT_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
     /// The maximum number of database snapshots kept for paginated lists.
     pub(super) const MAX_SNAPSHOTS: usize = 256;
-    /// The number of queued acquires in a list's copy of the queue that count as one more snapshot toward
-    /// [`MAX_SNAPSHOTS`]. This many take about 400 kB.
+    /// The number of queued acquires that count as one snapshot toward [`MAX_SNAPSHOTS`]. A paginated list of acquires
+    /// keeps a copy of them in memory, and this many take about 400 kB.
     pub(super) const WAITERS_PER_SNAPSHOT: usize = 2_000;
     /// The maximum number of database rows read for one page, so that a label selector with few matches cannot make a
     /// call slow.
@@ -89,7 +89,8 @@ struct RetainedSnapshot {
 }
 
 impl RetainedSnapshot {
-    /// Returns how much of [`limits::MAX_SNAPSHOTS`] this snapshot uses.
+    /// Returns how many snapshots this one counts as toward [`limits::MAX_SNAPSHOTS`]. That is one, or more if it also
+    /// holds a large copy of the queued acquires.
     fn weight(&self) -> usize {
         1 + self.queue.as_ref().map_or(0, |queue| queue.waiting.len() / limits::WAITERS_PER_SNAPSHOT)
     }
@@ -124,7 +125,8 @@ pub struct Page {
 }
 
 impl Page {
-    /// Starts a new list over `rows` and returns its first page.
+    /// Returns the position of the first page of a new list over the database snapshot `rows`. `query` is the hash of
+    /// the request's fields, which requests for later pages must match.
     pub fn first(rows: Rows, query: u64) -> Self {
         Self { rows, after: Vec::new(), queue: None, snapshot: rand::random(), query, _turn: None }
     }
@@ -169,7 +171,8 @@ impl Page {
         }
     }
 
-    /// Works like [`collect`](Self::collect), but reads only the rows that an index names.
+    /// Reads a page of up to `size` messages like [`collect`](Self::collect), but looks up the keys that `keys_after`
+    /// supplies instead of scanning a table.
     ///
     /// `keys_after` returns the next few keys after the given one, in order, and none at the end of the list. Keys that
     /// the snapshot does not have are skipped.
@@ -220,8 +223,8 @@ impl<M: Message> PageBuilder<M> {
         &self.last_key
     }
 
-    /// Adds the row at `key`, or skips it if `message` is `None`. Returns `false` if the page is full, in which case
-    /// the row may have been left for the next page.
+    /// Adds `message`, which represents the row at `key`, to the page. Pass `None` for a row that was filtered out.
+    /// Returns `false` if the page is full, in which case the row may have been left for the next page.
     pub fn add(&mut self, key: Vec<u8>, message: Option<M>) -> bool {
         if let Some(message) = message {
             if self.messages.len() >= self.size || !self.portion.try_reserve(&message) {
@@ -254,7 +257,7 @@ impl Pages {
 
     /// Parses the page token of a request. Returns `None` for the first page or an invalid token.
     ///
-    /// Records a violation in `found` if the token is invalid, or if this process issued it for a different query.
+    /// Adds an error to `violations` if the token is invalid, or if this process issued it for a different query.
     pub fn token_in(&self, violations: &mut Violations, text: &str, query: u64) -> Option<PageToken> {
         if text.is_empty() {
             return None;
@@ -286,8 +289,8 @@ impl Pages {
         Ok(Page { rows: rows.clone(), after, queue: queue.clone(), snapshot, query, _turn: None })
     }
 
-    /// Returns the token for the page after `page`, which ended at the key `last`, and keeps the snapshot for it.
-    /// Returns an empty string if `last` is `None`.
+    /// Returns the token with which a client requests the page after `page`, and keeps the database snapshot open for
+    /// that request. `last` is the last key of `page`. If it is `None`, the list is complete and the token is empty.
     pub fn next_token(&self, page: &Page, last: Option<Vec<u8>>) -> String {
         let Some(after) = last else { return String::new() };
         let mut snapshots = self.snapshots.lock();
@@ -311,9 +314,11 @@ impl Pages {
         URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&token).expect("a token holds only plain fields"))
     }
 
-    /// Returns an earlier list's copy of the queue if it holds the same acquires as `waiting`, and otherwise `waiting`
-    /// itself. A client that polls an unchanged queue thus costs only one copy. A queued acquire never changes, so
-    /// comparing the ids is enough.
+    /// Deduplicates the copies of the acquire queue that paginated lists keep in memory. Returns an existing copy if
+    /// one equals `waiting`, and otherwise `waiting` itself.
+    ///
+    /// A client that polls an unchanged queue thus costs only one copy. A queued acquire never changes, so comparing
+    /// the ids is enough.
     pub(crate) fn share_waiters(&self, mut waiting: Vec<Wanting>) -> Arc<Vec<Wanting>> {
         let is_same = |other: &&Arc<Vec<Wanting>>| {
             other.len() == waiting.len() && other.iter().zip(&waiting).all(|((a, _), (b, _))| a.id == b.id)
@@ -341,8 +346,10 @@ impl Pages {
     }
 }
 
-/// Drops snapshots until there is room for a new one that counts as `weight` snapshots. The account that uses the most
-/// room loses its least recently used snapshot, so that its abandoned lists do not make those of other accounts expire.
+/// Evicts database snapshots of paginated lists until `weight` more fit within the limit.
+///
+/// Each eviction takes the least recently used snapshot of the account that uses the most room, so that its abandoned
+/// lists do not make those of other accounts expire.
 fn make_room(snapshots: &mut HashMap<u64, RetainedSnapshot>, weight: usize) {
     while snapshots.values().map(RetainedSnapshot::weight).sum::<usize>() + weight > limits::MAX_SNAPSHOTS {
         let mut used = HashMap::<&AccountId, usize>::new();
@@ -374,8 +381,8 @@ pub fn key_range(table: Table, prefix: Option<Vec<u8>>) -> (Vec<u8>, Vec<u8>) {
     (from, until)
 }
 
-/// Returns the first possible key after `after`, but none before `from`. A client can alter the key in its page token,
-/// and must not reach the rows of other pools with it.
+/// Returns the key at which a page's scan starts: the first possible key after `after`, but at least `from`. The lower
+/// bound keeps a client from reaching other pools' rows by altering the key in its page token.
 pub fn key_after(from: Vec<u8>, after: Vec<u8>) -> Vec<u8> {
     if after.is_empty() || after < from {
         return from;

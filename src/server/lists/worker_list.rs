@@ -25,7 +25,7 @@ const ROWS_PER_SCAN: usize = 500;
 const WORKERS_READ_PER_LOCK: usize = 50;
 
 /// Returns a worker from the in-memory state with that state's revision, or `None` if it does not exist. For a worker
-/// in Maintenance, the evidence of what went wrong is read from storage.
+/// in Maintenance, the diagnostic text about its failure (the evidence) is read from storage.
 ///
 /// # Errors
 /// Fails if the evidence row cannot be read.
@@ -47,8 +47,8 @@ pub async fn get(node: &Node, id: &WorkerId) -> Result<Option<(Revision, v1::Wor
     Ok(Some((shown, v1::Worker { handover, ..worker_to_proto(&worker, context) })))
 }
 
-/// Returns the fields in `mask` of the given workers, from the in-memory state. Omits workers that no longer exist, and
-/// the stored evidence of why a worker is in Maintenance.
+/// Reads the given workers from the in-memory state, keeping only the fields in `mask`. Workers that no longer exist
+/// are skipped. The diagnostic text about why a worker is in Maintenance is left empty, because it is only on disk.
 pub fn present(node: &Node, ids: &[WorkerId], mask: &ReadMask) -> Vec<v1::Worker> {
     let mut found = Vec::with_capacity(ids.len());
     for some in ids.chunks(WORKERS_READ_PER_LOCK) {
@@ -101,7 +101,8 @@ impl WorkerList<'_> {
         Ok(page.last())
     }
 
-    /// Adds the workers of `parent` that follow the page's last key. Returns `false` if the page is full.
+    /// Adds the matching workers to `page`, continuing after its last key. `parent` selects one worker, one pool or all
+    /// pools. Returns `false` if the page is full.
     async fn add_workers(
         &self,
         rows: &Rows,

@@ -27,7 +27,7 @@ impl LimitMetrics {
         self.0.get_or_create_owned(&LimitLabel { limit }).inc();
     }
 
-    /// Adds the connections that the listeners have closed since the last scrape.
+    /// Updates the counters of the connections that the admin and peer ports have closed to make room for new ones.
     pub(super) fn refresh(&self) {
         for (port, limit) in [(Port::Admin, "admin_connections"), (Port::Peer, "peer_connections")] {
             let counter = self.0.get_or_create_owned(&LimitLabel { limit: limit.to_owned() });

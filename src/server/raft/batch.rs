@@ -160,8 +160,8 @@ impl Batcher {
         answers
     }
 
-    /// Adds `part` to the queue. Returns its number of commands, and either a receiver for their results or the reason
-    /// why it was rejected.
+    /// Adds `part`, a group of consecutive commands from one proposal, to the leader's queue. Returns the number of
+    /// commands, and either a receiver for their results or the reason why they were rejected.
     fn enqueue(
         &self,
         part: ProposalPart,
@@ -329,8 +329,8 @@ impl FrameSlots {
         Self { term: None, pipeline: Arc::default(), leadership_checks: ticks::aligned_interval(TICK) }
     }
 
-    /// Moves items from `queue` into `gathered` until another log entry may be proposed, and returns the in-flight slot
-    /// for that entry. Returns `None` if this replica is not the leader or has lost its quorum.
+    /// Waits until another log entry may be proposed, meanwhile moving commands from `queue` into `gathered`. Returns a
+    /// guard that counts the entry as in flight, or `None` if this replica is not the leader or has lost its quorum.
     async fn next(
         &mut self,
         clock: &Clock,
@@ -366,8 +366,8 @@ impl FrameSlots {
 }
 
 impl TermPipeline {
-    /// Takes an in-flight slot for a log entry with the given number of commands, or returns the reason why the entry
-    /// must wait.
+    /// Checks whether a log entry with this many commands may be proposed now. Returns a guard that counts the entry as
+    /// in flight, or the reason why the entry must wait.
     fn try_acquire_slot(pipeline: &Arc<Self>, commands: usize) -> Result<FrameSlot, FrameDelayReason> {
         let mut load = pipeline.load.lock();
         if load.frames == MAX_FRAMES_IN_FLIGHT {
@@ -414,8 +414,8 @@ fn take_items_for_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usi
     gathered.drain(..count).collect()
 }
 
-/// Combines `items` into one timestamped log entry and submits it to openraft. Items that have expired or belong to
-/// another term are rejected.
+/// Combines the queued commands in `items` into one timestamped log entry and submits it to openraft. Commands are
+/// rejected if their deadline has passed or they are restricted to another term.
 async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
     let FrameWriter { raft, clock, metrics } = writer;
     let term = clock.leads_in().filter(|_| !clock.has_lost_quorum());

@@ -60,8 +60,8 @@ pub struct Founders {
 }
 
 impl Founders {
-    /// Returns `true` if this replica, whose id is `replica`, would create a cluster without asking any peer if its
-    /// disk were empty.
+    /// Returns `true` if the settings make this replica, whose id is `replica`, the only initial member of a cluster.
+    /// With an empty disk, it would then create a new cluster without asking any peer.
     pub fn found_alone(&self, replica: ReplicaId) -> bool {
         let is_founder = self.own.is_some() || self.endpoints.contains_key(&replica);
         self.may_found && is_founder && self.endpoints.len() == 1
@@ -96,8 +96,9 @@ impl Decision {
     }
 }
 
-/// Decides how this replica starts, following the table in the module documentation. `stored_state` is `None` if the
-/// data directory is empty.
+/// Decides whether a starting replica resumes, joins or creates a cluster, discards its data, waits or stops. `answers`
+/// holds what its peers say about themselves, and `stored_state` is `None` if the data directory is empty. The module
+/// documentation lists the rules.
 pub fn decide(me: &Introduction, stored_state: Option<&Memory>, founders: &Founders, answers: &Answers) -> Decision {
     let store = me.identity.store.to_string();
     let duplicate = peer_responses(me, answers)
@@ -135,7 +136,8 @@ fn has_acknowledged_entries(me: &Introduction, cluster: &str, answers: &Answers)
     responses.any(|(_, answer)| answer.standing.as_ref().is_some_and(|standing| standing.acknowledged > 0))
 }
 
-/// Returns the reason why this replica must discard its data, or `None` if no leader of its cluster reports one.
+/// Checks whether a leader's response in `answers` shows that this replica must discard its data, because it was
+/// removed from the cluster or has lost entries that it had acknowledged. Returns a message with the reason if so.
 pub fn find_objection(me: &Introduction, stored_state: &Memory, answers: &Answers) -> Option<String> {
     let replica = me.identity.replica;
     let is_same_cluster = |id: &str| stored_state.cluster.is_empty() || stored_state.cluster == id;
@@ -167,7 +169,8 @@ fn peer_responses<'a>(
     responses.filter(|(_, answer)| answer.process != me.process)
 }
 
-/// Returns a decision to wait if any peer has data, which means that a cluster exists or once existed.
+/// Decides that this empty replica must wait instead of creating a cluster, if any peer has data. Such data means that
+/// a cluster exists or once existed. Returns `None` if no responding peer has any.
 fn wait_for_cluster(me: &Introduction, answers: &Answers) -> Option<Decision> {
     let with_data: Vec<_> = peer_responses(me, answers).filter(|(_, answer)| !answer.empty).collect();
     let (endpoint, _) = with_data.first()?;
@@ -190,8 +193,8 @@ fn wait_for_cluster(me: &Introduction, answers: &Answers) -> Option<Decision> {
     })
 }
 
-/// Returns a reason not to create a new cluster: a peer without data is waiting to join an existing cluster or was
-/// removed from one, although no member of that cluster has responded.
+/// Looks for signs that a cluster exists although none of its members has responded: an empty peer is waiting to join
+/// it, or was removed from it. If there is such a sign, returns a message that explains why no new cluster is created.
 ///
 /// A replica that waits for this reason does not advertise the cluster itself. Otherwise two replicas could keep
 /// telling each other about a cluster that is gone.

@@ -80,7 +80,8 @@ pub struct Stamp {
 }
 
 impl Clock {
-    /// Creates a clock that pauses while the last quorum acknowledgement is older than half of `lease`.
+    /// Creates this replica's view of the cluster's logical clock. `lease` is how long a quorum's acknowledgement of
+    /// the leader remains valid. The clock pauses while the last acknowledgement is older than half of that.
     pub fn new(lease: Duration) -> Clock {
         Clock { lease, inner: Mutex::default() }
     }
@@ -125,13 +126,13 @@ impl Clock {
         self.inner.lock().commit_stall = duration;
     }
 
-    /// Returns `true` if this replica is the leader and a quorum has acknowledged it within the lease.
+    /// Returns `true` if this replica is the leader and its last acknowledgement from a quorum has not expired.
     pub fn has_quorum(&self) -> bool {
         let inner = self.inner.lock();
         inner.leading.as_ref().is_some_and(|leading| leading.acked_at.is_some_and(|at| at.elapsed() < self.lease))
     }
 
-    /// Returns `true` if this replica is the leader but no quorum has acknowledged it within the lease. It cannot
+    /// Returns `true` if this replica is the leader but its last acknowledgement from a quorum has expired. It cannot
     /// commit new commands, and the others may have elected a new leader.
     pub fn has_lost_quorum(&self) -> bool {
         let inner = self.inner.lock();
@@ -154,8 +155,8 @@ impl Clock {
         Some(Stamp { time: leading.time(), gap: std::mem::take(&mut leading.gap) })
     }
 
-    /// Makes the next timestamp report again that the logical clock was paused, because the entry that reported it did
-    /// not enter the log.
+    /// Restores the flag with which the next log entry of `term` reports that the logical clock was paused. Call this
+    /// if the entry that was to carry the flag never entered the log.
     pub fn mark_gap_again(&self, term: u64) {
         if let Some(leading) = self.inner.lock().leading.as_mut().filter(|leading| leading.term == term) {
             leading.gap = true;
@@ -176,7 +177,8 @@ impl Clock {
         (acked_at.map_or(NO_QUORUM_ACK_AGE, |at| at.elapsed()), time)
     }
 
-    /// Records an accepted append message of the leader of `term`.
+    /// Records that this follower accepted an append message that arrived at `at` from the leader of `term`. The
+    /// message carried the age of the leader's last quorum acknowledgement and the value of its logical clock.
     pub(crate) fn record_contact(&self, at: Instant, quorum_age: Duration, term: u64, log_time: LogTime) {
         let mut inner = self.inner.lock();
         let new = LeaderContact { at, quorum_age, term, log_time };
@@ -215,9 +217,11 @@ impl Clock {
         }
     }
 
-    /// Advances the leader's logical clock by the time since the previous call. `acked_at` is the send time of the last
-    /// request that a quorum acknowledged, and `is_blocked` is `true` while clients cannot renew their leases for
-    /// another reason.
+    /// Advances the leader's logical clock by the time since the previous call. The clock pauses instead while clients
+    /// may be unable to renew their leases.
+    ///
+    /// `acked_at` is the send time of the last request that a quorum acknowledged, and the clock pauses if that is too
+    /// long ago. `is_blocked` is `true` while something else prevents renewals.
     pub(crate) fn tick(&self, acked_at: Option<Instant>, is_blocked: bool) {
         let mut inner = self.inner.lock();
         let now = Instant::now();
@@ -230,7 +234,8 @@ impl Clock {
 }
 
 impl LeaderContact {
-    /// Combines the information from two append messages.
+    /// Combines what two append messages say about the leader, keeping the more recent quorum acknowledgement and the
+    /// later value of the logical clock.
     ///
     /// Messages can arrive out of order over two connections, so the fresher contact wins. Log time never decreases
     /// within a term, and a log time of zero, which a leader sends until its accumulator starts, is ignored.

@@ -28,9 +28,10 @@ use crate::util::ticks;
 /// How long the leader may go without writing an entry while a deadline, such as a lease's expiry, is pending. It then
 /// writes a tick, which is an entry that advances the replicated clock.
 const TICK_ENTRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How far the clock in the replicated state may lag behind the leader's, while no deadline is pending, before the
-/// leader writes an entry to advance it. This is a third of the maximum age of the timestamp in a client's request
-/// (`REQUEST_TIME_AGE_MAX`).
+/// How far the time in the replicated state may lag behind the leader's logical clock before the leader writes an entry
+/// to advance it. This matters only while no deadline, such as a lease's expiry, is pending.
+///
+/// The value is a third of the maximum age of the timestamp in a client's request (`REQUEST_TIME_AGE_MAX`).
 const MAX_LOG_TIME_LAG: Millis = Millis::secs(10);
 /// The amount by which the `clock.leap` failpoint advances the cluster's logical clock. It exceeds the one hour for
 /// which events are kept.
@@ -208,9 +209,10 @@ impl Driver {
         });
     }
 
-    /// Returns `true` if the leader should write an entry just to advance the replicated clock: a deadline is pending,
-    /// that clock lags far behind, or the replicas have diverged, which only a new comparison of their state checksums
-    /// can resolve.
+    /// Returns `true` if the leader should write a log entry just to advance the time in the replicated state.
+    ///
+    /// That is the case while a deadline is pending, or when that time lags far behind. It is also the case when the
+    /// replicas have diverged, which only a new comparison of their state checksums can resolve.
     fn needs_tick_entry(&self) -> bool {
         let now = self.node.clock().now();
         self.node.read_blocking(|state| {
@@ -220,8 +222,8 @@ impl Driver {
         })
     }
 
-    /// Proposes the command that initializes the cluster if it has no id yet, and otherwise an entry that advances the
-    /// replicated clock, if one is needed.
+    /// Proposes the commands that the leader itself issues. If the cluster has no id yet, this initializes it.
+    /// Otherwise, when no entry has been written recently, it may propose one that only advances the replicated clock.
     fn propose_internal_commands(&mut self, term: u64) {
         if self.proposed_at.is_some_and(|at| at.elapsed() < TICK_ENTRY_INTERVAL) {
             return;

@@ -48,8 +48,8 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the remaining voters' statuses once a majority has responded. Without the wait, two replicas
 /// could each conclude that they have the longest log, and both start an election.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a leader gets to hand over, as a multiple of the failover timeout. Leaders before release 0.3.0 ignore the
-/// request.
+/// How long a faulty leader gets to transfer its leadership after a follower has requested that, as a multiple of the
+/// failover timeout. Leaders before release 0.3.0 ignore the request.
 const HANDOVER_TIMEOUTS: u32 = 2;
 
 /// Runs fast failover until the node stops. As a follower, this replica monitors the leader and helps to replace it if
@@ -223,7 +223,7 @@ async fn find_successor(node: &Node, vote: Vote, fault: Fault, lost_at: Instant)
 }
 
 /// Tells `voters` that this replica considers the leader of `term` faulty, and returns their statuses. Once `needed` of
-/// them have responded, the rest get only [`STRAGGLER_TIMEOUT`].
+/// them have responded, it waits at most [`STRAGGLER_TIMEOUT`] for the rest.
 async fn poll_voters(
     node: &Node,
     voters: BTreeSet<ReplicaId>,
@@ -262,7 +262,8 @@ fn choose_successor(
     best.map(|(id, _)| *id)
 }
 
-/// Starts an election that overrides the voters' leader leases.
+/// Starts an election with this replica as the candidate. The voters take part even if they have recently heard from
+/// the faulty leader, which would normally make them refuse.
 async fn start_election(node: &Node, vote: Vote, fault: Fault) {
     let term = vote.leader_id.term;
     let leader = vote.leader_id.voted_for;

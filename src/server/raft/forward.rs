@@ -60,7 +60,8 @@ impl Node {
         }
     }
 
-    /// Relays to the leader the agent heartbeats that this replica received and the waiting calls that it holds open.
+    /// Tells the leader which agents and clients are still in contact with this replica. `beats` holds the agents'
+    /// heartbeats, and `waiting` the request ids of the open acquire calls that wait for a worker.
     ///
     /// # Errors
     /// Returns [`ReadError`] if no leader accepted the request.
@@ -88,7 +89,8 @@ impl Node {
         }
     }
 
-    /// Handles a request relayed by the replica `from`. Fails unless this replica is a leader with a quorum.
+    /// Handles a report from the replica `from` about the agent heartbeats that it received and the acquire calls that
+    /// wait on it. Fails unless this replica is a leader with a quorum.
     pub(super) fn relayed(&self, from: ReplicaId, request: peer::RelayRequest) -> Result<peer::RelayResponse, Status> {
         let Some(term) = self.inner.clock.leads_in().filter(|_| self.inner.clock.has_quorum()) else {
             return Err(Status::unavailable("this replica is not a leader in contact with a majority"));
@@ -138,8 +140,8 @@ impl Node {
         self.inner.wall_clocks.update_median(&voters, wall_ms(), Instant::now());
     }
 
-    /// Returns `true` if the cluster can continue without this replica: the other voters that respond and have been
-    /// stalled for less than `stalled` form a majority of all voters.
+    /// Returns `true` if the other healthy voters form a majority without this replica. A voter is healthy if it
+    /// responds, and has not gone without progress for the duration `stalled` or longer.
     pub(crate) async fn has_quorum_without_self(&self, stalled: Duration) -> bool {
         let voters = self.voters();
         let others = voters.iter().filter(|id| **id != self.replica_id());

@@ -245,7 +245,7 @@ impl LogHandle {
         self.queue.stalled_for()
     }
 
-    /// Reads the sizes of the log's entries.
+    /// Calls `read` with the record of how many bytes the log's entries take, and returns its result.
     pub(in crate::raft) fn with_sizes<T>(&self, read: impl FnOnce(&LogSizes) -> T) -> T {
         read(&self.tail.read().sizes)
     }

@@ -109,8 +109,8 @@ pub enum Change {
     Remove(ReplicaId),
 }
 
-/// Returns how many more voters are responsive and up to date than a majority requires, or `None` if fewer than a
-/// majority are.
+/// Returns how many more voters can fail before the cluster loses its majority, or `None` if it has already lost it.
+/// Only voters that are responsive and up to date count as working.
 pub fn spare(voters: &BTreeSet<ReplicaId>, progress: &BTreeMap<ReplicaId, Progress>) -> Option<usize> {
     let in_step = voters.iter().filter(|id| progress.get(*id).is_some_and(Progress::is_in_step)).count();
     in_step.checked_sub(voters.len() / 2 + 1)
@@ -156,8 +156,8 @@ fn choose_promotion(
     (is_safe && !promoted.is_empty()).then_some(Change::Promote(promoted))
 }
 
-/// Returns a member at the address `peer` for which `is_lost` holds, provided that the other voters have a quorum
-/// without it.
+/// Finds the member that a new, empty replica at the address `peer` can replace. The member must have that address and
+/// satisfy `is_lost`, and the other voters must have a quorum without it.
 fn find_lost_member(
     voters: &BTreeSet<ReplicaId>,
     progress: &BTreeMap<ReplicaId, Progress>,

@@ -174,7 +174,8 @@ struct PreviousCluster {
 }
 
 impl PreviousCluster {
-    /// Turns the state into a new cluster with one replica, and completes that replica's directory.
+    /// Turns the previous cluster's state into a new cluster whose only member is `replica`, and finishes writing that
+    /// replica's data directory. The caller must still move the directory into place.
     async fn into_new_cluster(
         mut self,
         replica: &FirstReplica,

@@ -219,8 +219,8 @@ impl Node {
         &self.inner.clock
     }
 
-    /// Returns how long ago this replica last had evidence that it can serve calls, or `None` if it never had any. That
-    /// takes a leader that has a quorum, commits entries and responds to this replica.
+    /// Returns how long ago this replica last knew that it had a working leader, or `None` if it never did. A working
+    /// leader has a quorum, commits entries and responds to this replica.
     pub(crate) fn contact_age(&self) -> Option<Duration> {
         self.inner.clock.contact_age().map(|age| age.max(self.inner.leader_link.unreachable_for()))
     }
@@ -402,7 +402,8 @@ impl Node {
         self.inner.shared.database_write_progress()
     }
 
-    /// Returns the election that this replica has won, or `None` if it is not currently the leader.
+    /// Returns the term in which this replica leads and the time of its last quorum acknowledgement, or `None` if it is
+    /// not currently the leader.
     ///
     /// openraft's `as_leader` is not enough, because it relies on the last vote on disk, which may predate a restart.
     pub(super) fn election(&self) -> Option<WonElection> {

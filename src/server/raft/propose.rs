@@ -121,8 +121,8 @@ impl Node {
         self.propose_for(None, requests, deadline)
     }
 
-    /// Like [`propose`](Self::propose), but on behalf of an account. Nothing is written once the account's removal has
-    /// been acknowledged.
+    /// Proposes `requests` like [`propose`](Self::propose), but on behalf of the account `proposer`. The leader rejects
+    /// them if that account has expired, or if its removal has already been acknowledged.
     pub fn propose_for(
         &self,
         proposer: Option<Proposer>,
@@ -177,8 +177,8 @@ impl Node {
         Ok(self.with_leader_hints(self.inner.batcher.propose_frame(term, frame, deadline).await?))
     }
 
-    /// Checks that the proposer's account is still valid, and returns the term to which the proposal must be
-    /// restricted. Returns `None` if there is no proposer.
+    /// Checks that the account on whose behalf commands are proposed is still valid. Returns the current Raft term,
+    /// which is the only one in which the commands may be proposed, or `None` if no account is given.
     ///
     /// The leader of a term has applied every account removal that was acknowledged earlier, so the check holds within
     /// that term.

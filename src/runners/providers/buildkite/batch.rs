@@ -26,8 +26,10 @@ pub(super) struct Batcher<T> {
 }
 
 impl<T: Clone> Batcher<T> {
-    /// Returns the endpoint's value for one job, or `None` if the response omits the job. `call` sends a batch of job
-    /// IDs to the endpoint, and is not used if another request's batch includes this job.
+    /// Queries a Buildkite endpoint about one job, sharing the API call with concurrent requests. Returns `None` if the
+    /// response omits the job.
+    ///
+    /// `call` sends a batch of job IDs to the endpoint. It is not used if another request's batch includes this job.
     pub(super) async fn request(
         &self,
         job_id: &str,

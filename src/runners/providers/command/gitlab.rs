@@ -14,10 +14,11 @@ use crate::http::{CiServerError, HttpClient};
 use crate::software::JOB_ENVIRONMENT_SCRIPT;
 use crate::source::{JobResult, Limitation, RunnerProgram, RunnerReport};
 
-/// The name under which token checks appear in GitLab's list of the machines that use a runner.
+/// The machine ID that this process sends to GitLab when it verifies a runner token. It appears in GitLab's list of the
+/// machines that use the runner.
 const SYSTEM_ID: &str = "r_remuda_check";
 
-/// The script that moves GitLab's `cache:` archives into a directory that workers keep.
+/// The script that makes GitLab's runner store its `cache:` archives in a directory that workers keep between jobs.
 const CACHE_SCRIPT: &str = r#"export RUNNER_CACHE_DIR="${RUNNER_CACHE_DIR-$HOME/.cache/gitlab}""#;
 /// The script that makes the shell executor fail a job that asks for an image. The runner sets `CI_JOB_IMAGE` for it.
 const IMAGE_GUARD_SCRIPT: &str = r#"guard='if [ -n "${CI_JOB_IMAGE-}" ]; then echo "This runner uses the shell executor, which cannot run the image $CI_JOB_IMAGE. Use the Remuda driver for the custom executor."; exit 1; fi'
@@ -52,7 +53,8 @@ impl GitlabRunner {
         })
     }
 
-    /// Adds what is known about GitLab's runner to the description of a generic command.
+    /// Returns `program` with the details of GitLab's runner filled in: its server's URL, its need for `git`, and the
+    /// limitations of the shell executor if it uses that.
     pub(super) fn describe(&self, program: RunnerProgram) -> RunnerProgram {
         let shell_limitation = Limitation {
             name: "images",

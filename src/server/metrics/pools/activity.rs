@@ -96,7 +96,8 @@ pub(super) struct ActivityMetrics {
     maintenance: PoolFamily<&'static str, Counter>,
 }
 
-/// Calls the same method on every family. The pattern makes it a compile error to leave out a new one.
+/// Calls the same method on every metric family in `ActivityMetrics`. It destructures the struct, so leaving out a new
+/// family is a compile error.
 macro_rules! for_each_family {
     ($metrics:expr, $method:ident($argument:expr)) => {
         for_each_family!(

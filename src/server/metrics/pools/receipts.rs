@@ -52,8 +52,8 @@ impl ReceiptMetrics {
         self.step_seconds.update(name, |seconds| seconds.observe(millis_to_seconds(took)));
     }
 
-    /// Counts the verdict on an agent's cleaning report, such as clean or unhealthy, if that report caused the
-    /// transition `moved`. Only cleanings that follow a lease are counted.
+    /// Counts the result of cleaning a worker after a lease, such as clean or unhealthy. Does nothing unless the
+    /// worker's state change `moved` was caused by the agent's report on such a cleaning.
     pub(super) fn count_verdict(&self, moved: &WorkerMoved) {
         let (Some(verdict), Some(_)) = (&moved.verdict, moved.epoch) else { return };
         match verdict {
@@ -64,8 +64,8 @@ impl ReceiptMetrics {
         }
     }
 
-    /// Removes the series of cleaning steps and probes that none of the `plans` uses any more, if their metric has
-    /// reached its limit on series.
+    /// Frees room in the metrics that have reached their limit on series, by removing the series of cleaning steps and
+    /// health probes that none of the `plans` uses any more.
     pub(super) fn remove_unused_names<'a>(&self, plans: impl Iterator<Item = &'a CleaningPlan>) {
         if !self.step_seconds.is_full() && !self.verdicts.is_full() {
             return;

@@ -1,5 +1,5 @@
-//! Exports each pool's replicated [`Statistics`] as metrics: how many returns and health checks succeed, how long
-//! returns take, and how often workers are reused.
+//! Exports each pool's replicated [`Statistics`] as metrics: how often cleaning a worker after a lease succeeds and how
+//! long it takes, how many health checks succeed, and how often workers are reused.
 //!
 //! `remuda pool stats`, the console and the demo read the same counters. They cover the pool's whole life and are equal
 //! on all replicas that have applied the same entries, even after a restart or a snapshot.

@@ -49,7 +49,8 @@ impl RecentDelays {
         }
     }
 
-    /// Returns the time by which to extend a timeout that began at `since`.
+    /// Returns how much extra time the leader gets before it is considered faulty, to allow for recent delays that it
+    /// did not cause. `since` is the start of the timeout that is being extended.
     pub(super) fn margin(&self, since: Instant) -> Duration {
         let margin = |delay: &Delay| {
             (delay.length * DELAY_FACTOR).min(delay.ended_at.saturating_duration_since(since) + self.grace_period)
@@ -57,7 +58,8 @@ impl RecentDelays {
         self.delays.iter().map(margin).max().unwrap_or_default()
     }
 
-    /// Returns the length of the longest delay that ended within the grace period.
+    /// Returns the length of the longest recorded delay that ended less than `grace_period` before `now`, or zero if
+    /// there is none.
     pub(super) fn current(&self, now: Instant) -> Duration {
         let current = self.delays.iter().find(|delay| now < delay.ended_at + self.grace_period);
         current.map_or(Duration::ZERO, |delay| delay.length)

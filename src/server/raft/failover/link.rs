@@ -73,7 +73,8 @@ impl LeaderLink {
         OpenStream { link: Arc::clone(self), term }
     }
 
-    /// Runs a call to the leader of `term`. If it does not succeed soon, the leader is probed.
+    /// Awaits `call`, a request to the leader of `term`, and uses it to monitor the leader's health. If it does not
+    /// succeed soon, this follower sends status requests to check on the leader.
     pub(in crate::raft) async fn observe_call<T, E>(
         &self,
         term: u64,
@@ -83,7 +84,7 @@ impl LeaderLink {
         call.await.inspect(|_| self.update(|monitor, _| monitor.response_received(term)))
     }
 
-    /// Records that `term` has begun.
+    /// Records that the Raft term `term` has begun, which ends the monitoring of an earlier term's leader.
     pub(in crate::raft) fn term_began(&self, term: u64) {
         self.update(|monitor, now| monitor.term_began(term, now));
     }
@@ -127,8 +128,8 @@ impl LeaderLink {
         self.state.borrow().current_report(Instant::now()).map(|report| report.lost_leader)
     }
 
-    /// Returns an append response in which only the feedback for the leader is set: whether this follower's calls to it
-    /// go unanswered, and whether this follower asks to take over.
+    /// Returns a template for this follower's responses to append requests. Only two flags are set in it: whether the
+    /// leader fails to respond to this follower's calls, and whether this follower asks to become the leader.
     pub(in crate::raft) fn feedback(&self) -> peer::AppendResponse {
         let now = Instant::now();
         let state = self.state.borrow();
@@ -179,14 +180,16 @@ impl LeaderLink {
         });
     }
 
-    /// Waits until the monitored term differs from `term`, and returns the new one.
+    /// Waits until the Raft term whose leader this follower monitors differs from `term`, and returns the new term.
+    /// `None` means that no leader is being monitored.
     pub(super) async fn monitored_term_changed(&self, term: Option<u64>) -> Option<u64> {
         let mut changes = self.subscribe();
         let state = changes.wait_for(|state| state.monitor.monitored_term() != term).await;
         state.expect("the link owns the sender").monitor.monitored_term()
     }
 
-    /// Waits until `condition` holds, whether through an observation or through the passing of time.
+    /// Waits until `condition` holds for the monitor of the leader's health. It is evaluated whenever the assessment of
+    /// the leader changes, and also periodically, because it may depend on the time.
     pub(super) async fn wait_until(&self, condition: impl Fn(&LeaderMonitor, Instant) -> bool) {
         let mut changes = self.subscribe();
         let mut ticks = ticks::aligned_interval(TICK);

@@ -13,16 +13,16 @@ use super::delays::RecentDelays;
 /// How many probes in a row must fail before the leader counts as crashed. The first may fail only because it used a
 /// connection that was reset together with the append streams.
 const FAILED_PROBE_THRESHOLD: u32 = 3;
-/// The number of long gaps between the leader's messages, within [`PAUSE_WINDOW_TIMEOUTS`], at which the leader is
-/// considered faulty.
+/// The number of times that the leader must fall silent to be considered faulty, within the period set by
+/// [`PAUSE_WINDOW_TIMEOUTS`]. Only silences longer than half of the failover timeout count.
 const PAUSE_THRESHOLD: usize = 3;
 /// The period over which long gaps between the leader's messages are counted, as a multiple of the failover timeout.
 const PAUSE_WINDOW_TIMEOUTS: u32 = 4;
 /// How long gaps between the leader's messages are tolerated after the previous leader was replaced for such gaps. If
 /// the new leader has them too, another election would not help.
 const PAUSE_HOLDOFF: Duration = Duration::from_secs(60);
-/// The period after a failover in which the same fault in the new leader counts as recurring, as a multiple of the
-/// failover timeout. A recurring fault gets a longer timeout.
+/// The period after a failover, as a multiple of the failover timeout, in which followers wait longer before replacing
+/// the new leader for the same fault as the previous one.
 const RECURRENCE_TIMEOUTS: u32 = 20;
 /// The largest factor by which the timeout for detecting a fault grows when successive leaders show that same fault.
 const MAX_BACKOFF: u32 = 8;
@@ -77,7 +77,8 @@ struct PastFault {
 #[derive(Debug)]
 struct LeaderObservations {
     open_streams: usize,
-    /// Whether the leader has responded since its last stream closed, and since the last probe that failed.
+    /// Whether the leader has responded to this follower. It is reset when one of the leader's append streams closes or
+    /// a health probe fails.
     has_responded: bool,
     first_heard_at: Instant,
     last_heard_at: Instant,
@@ -231,8 +232,9 @@ impl LeaderMonitor {
         self.delays.current(now) > self.timeout
     }
 
-    /// Returns `true` if the leader should be probed. Probing continues while no stream is open, because a leader that
-    /// is shutting down closes its streams before its port.
+    /// Returns `true` if this follower should send a status request to check that the leader is alive. That is always
+    /// the case while the leader has no append stream open, because a leader that is shutting down closes its streams
+    /// before its port.
     pub(super) fn needs_probe(&self, now: Instant) -> bool {
         self.leader.as_ref().is_some_and(|leader| {
             leader.open_streams == 0
@@ -259,7 +261,8 @@ impl LeaderMonitor {
         }
     }
 
-    /// Returns `true` if the leader is faulty and cannot be expected to hand over.
+    /// Returns `true` if the leader must be replaced by an election, because it has crashed or fallen silent and so
+    /// cannot transfer its leadership.
     pub(super) fn needs_election(&self, now: Instant) -> bool {
         // A leader that has fallen silent may count as unreachable first.
         let is_quiet = self.leader.as_ref().is_some_and(|leader| now >= leader.last_heard_at + self.timeout / 2);

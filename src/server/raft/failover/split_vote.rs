@@ -11,8 +11,9 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use crate::raft::node::Node;
 use crate::raft::types::{TypeConfig, Vote};
 
-/// Resolves a split vote. If this replica has refused `request` because it is a candidate in the same term, it
-/// postpones its next election in favor of a rival that has a longer log, or an equal log and a lower id.
+/// Resolves a split vote, after this replica has refused a rival's vote `request` because both are candidates in the
+/// same term. This replica postpones its next election if the rival has a longer log. With equal logs, the candidate
+/// with the higher id postpones.
 pub(in crate::raft) fn yield_to_rival(
     node: &Node,
     request: &VoteRequest<TypeConfig>,

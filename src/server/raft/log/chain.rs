@@ -157,7 +157,7 @@ pub(super) struct Chain {
     pub(super) groups: VecDeque<EntryGroup>,
 }
 
-/// Collects the log changes from one drain of the queue into a RocksDB write batch.
+/// Combines several queued changes to the Raft log into one RocksDB write batch.
 pub(super) struct BatchBuilder<'a> {
     chain: &'a mut Chain,
     db: &'a DB,
@@ -166,8 +166,8 @@ pub(super) struct BatchBuilder<'a> {
 }
 
 impl<'a> BatchBuilder<'a> {
-    /// Creates an empty batch builder. Changes are applied to `chain` immediately, so the resulting batch must be
-    /// written.
+    /// Creates an empty batch builder. It updates `chain`, the in-memory index of the log's rows, as changes are added.
+    /// The resulting batch must therefore be written, or the index would not match the disk.
     pub(super) fn new(chain: &'a mut Chain, db: &'a DB) -> BatchBuilder<'a> {
         BatchBuilder { chain, db, batch: WriteBatch::default(), pending: EncodedEntries::default() }
     }

@@ -125,7 +125,8 @@ impl LogStorage {
         self.due
     }
 
-    /// Writes the buffered batches to RocksDB, syncing the journal first if necessary.
+    /// Writes the buffered batches to RocksDB. If any of them has not been synced in the journal file, that file is
+    /// synced first.
     pub(super) fn flush_to_rocksdb(&mut self) -> io::Result<()> {
         if std::mem::take(&mut self.has_unsynced)
             && let Some(journal) = &self.journal

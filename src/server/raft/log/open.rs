@@ -332,8 +332,8 @@ fn database_options(options: &LogOptions) -> Options {
     with_incremental_sync(settings)
 }
 
-/// Restores the normal compaction threshold after startup, and recreates the file that reserves disk space for the next
-/// start if this start deleted it.
+/// Restores RocksDB's normal compaction threshold, which is raised during startup. Also recreates the file that
+/// reserves disk space for the next start, if it was deleted to make room for this one.
 pub(super) fn finish_startup(db: &DB) -> Result<(), rocksdb::Error> {
     db.path().parent().into_iter().for_each(spare::reserve_disk_space);
     db.set_options(&[("level0_file_num_compaction_trigger", &limits::COMPACTION_TRIGGER.to_string())])

@@ -138,15 +138,16 @@ impl Seal {
         Ok(())
     }
 
-    /// Directs further writes to the other of the file's two slots. Call this after the slot that was last written has
-    /// been synced.
+    /// Directs further writes to the other of the file's two copies of the last synced batch number. Call this after
+    /// the copy that was last written has been synced.
     fn switch_slot(&mut self) {
         self.writable_slot = 1 - self.writable_slot;
     }
 }
 
-/// Recreates the seal file in `directory` if it is still copy-on-write, so that it inherits the directory's setting. On
-/// failure, the old file is kept.
+/// Turns off the file system's copy-on-write for the seal file, which records the last synced log batch. If the file is
+/// still copy-on-write, it is recreated so that it inherits the setting of `directory`. On failure, the old file is
+/// kept.
 pub(super) fn recreate_if_copy_on_write(directory: &Path) {
     let path = directory.join("seal");
     let unfinished = directory.join("seal.new");
@@ -247,7 +248,7 @@ impl SealWriter {
         Ok(())
     }
 
-    /// Tells the sync thread to exit once the last number has been written and synced.
+    /// Tells the thread that syncs the seal file to exit, once the file durably records the last synced log batch.
     pub(super) fn close(&self) {
         self.state.lock().closed = true;
         self.changed.notify_one();

@@ -50,7 +50,8 @@ impl LogSizes {
         self.offset_after(u64::MAX) - self.offset_after(index)
     }
 
-    /// Returns the last index to purge so that the remaining entries up to `index` take at most `bytes`.
+    /// Returns the index up to which the log must be purged so that the remaining entries take at most `bytes`. Entries
+    /// after `index` do not count toward that size.
     pub(in crate::raft) fn purge_index_to_keep(&self, bytes: u64, index: u64) -> u64 {
         let first_kept = self.offset_after(index).saturating_sub(bytes);
         let purged_spans = self.spans.partition_point(|span| span.start < first_kept);

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs, syncfs};
 
-/// Limits how far the disk space that is reserved for the next start may shrink on a nearly full disk. A reservation
-/// below the full size divided by this number is not worth making.
+/// The largest factor by which the file that reserves disk space for the next start may be shrunk to fit on a nearly
+/// full disk. A smaller file is not worth creating.
 const MIN_RESERVATION_DIVISOR: u64 = 16;
 
 fn spare_file_path(directory: &Path) -> PathBuf {

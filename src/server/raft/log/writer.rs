@@ -55,8 +55,8 @@ pub(super) struct Writer {
     pub(super) metrics: LogMetrics,
     /// The time at which to restore the normal compaction threshold, or `None` once that is done.
     pub(super) startup_ends_at: Option<Instant>,
-    /// The index of the last written entry that RocksDB does not have yet, and the number of log truncations before it
-    /// was appended.
+    /// The index of the newest entry that must stay cached because it is not in RocksDB yet. The second value is the
+    /// number of log truncations when it was appended, which shows whether the index is still valid.
     pub(super) unevicted: Option<(u64, u64)>,
 }
 
@@ -117,7 +117,8 @@ impl Writer {
         self.sealer.close();
     }
 
-    /// Runs the writer as a task, which writes each batch at the end of its simulated sync.
+    /// Runs the log writer as an async task instead of a thread, for simulation tests. Each batch is written only after
+    /// a simulated disk sync has completed.
     #[cfg(test)]
     fn run_on_simulated_disk(self) {
         let queue = Arc::clone(&self.queue);

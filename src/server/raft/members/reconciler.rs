@@ -163,8 +163,9 @@ impl Node {
         }
     }
 
-    /// Updates `view` by querying each member directly, before a change that depends on them. Their last heartbeats may
-    /// be a second old, and a new leader does not know their progress yet.
+    /// Asks each member for its status and updates its progress in `view`, in preparation for a membership change.
+    /// Heartbeats are not enough, because they may be a second old, and a new leader does not know the members'
+    /// progress yet.
     pub(super) async fn probe_members(&self, view: &mut MembersView) {
         for (id, _, status) in self.cluster().await {
             let Some(member) = view.progress.get_mut(&id.0) else { continue };

@@ -225,7 +225,8 @@ pub(in crate::raft) fn has_leader(answers: &Answers) -> bool {
     answers.values().flatten().any(|answer| answer.standing.is_some())
 }
 
-/// Returns the reason why this replica must stop, if the leader reports one.
+/// Returns the reason why this replica must stop, if a leader's response in `answers` shows that it was removed from
+/// the cluster or has lost log entries that it had acknowledged.
 fn removal_reason(node: &Node, answers: &Answers) -> Option<String> {
     let metrics = node.raft().metrics().borrow_watched().clone();
     let last_log = metrics.last_log_index.unwrap_or(0).max(node.applied().borrow().revision.0);

@@ -30,7 +30,8 @@ use crate::raft::view::StopReason;
 
 type AppendRequest = AppendEntriesRequest<TypeConfig>;
 
-/// Passes the leader's `messages` to openraft, and returns the responses. `call` is held until the stream ends.
+/// Passes the leader's append requests to openraft, and returns the stream of responses. `call` is a token that makes
+/// shutdown wait, and is held until the stream ends.
 pub(super) fn serve(
     node: &Node,
     messages: Streaming<peer::AppendRequest>,
@@ -74,7 +75,8 @@ pub(super) fn serve(
     response
 }
 
-/// Removes the commit index from `request` if it belongs to a later term than the request's vote.
+/// Removes the commit index from an append request if the committed entry is from a later term than the one in which
+/// the request was sent.
 ///
 /// A leader of release 0.2.0 or earlier that has lost and regained its leadership may send such a request, because it
 /// reads the two values at different times. The follower might still hold an entry at that index that the later term

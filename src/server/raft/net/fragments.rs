@@ -11,10 +11,12 @@ use super::channel::MESSAGE_BYTES_MAX;
 
 /// The response header with which a follower accepts fragments on an append stream. Releases before 0.4.0 omit it.
 pub(super) const ACCEPTS_FRAGMENTS: &str = "remuda-fragments";
-/// The size of a fragment. It leaves room for the header of a request whose entries did not need to be split.
+/// The size in bytes of the fragments into which a large append message is split. It slightly exceeds the usual limit
+/// on a request's entries, so that an ordinary request fits into one message with its header.
 pub(super) const FRAGMENT_BYTES: usize = 33 << 10;
 
-/// Splits `message` into fragments, followed by a message with the rest of its body.
+/// Splits an append message into messages whose bodies have at most `fragment_bytes` each. All but the last are marked
+/// as fragments.
 pub(super) fn split(message: peer::AppendRequest, fragment_bytes: usize) -> impl Iterator<Item = peer::AppendRequest> {
     let mut remaining = Some(message);
     std::iter::from_fn(move || match &mut remaining {

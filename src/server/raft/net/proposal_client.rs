@@ -27,8 +27,8 @@ type Stream = CallStream<peer::Proposal, peer::ProposalAnswer>;
 pub struct Proposals(Mutex<Option<(LeaderAndTerm, Stream)>>);
 
 impl Proposals {
-    /// Sends `proposal` to `leader`, opening a new stream if necessary. Returns `None` if the leader does not support
-    /// proposal streams. Must be called within a tokio runtime.
+    /// Sends `proposal` to `leader` over the shared proposal stream, opening one if none is open to that leader.
+    /// Returns `None` if the leader does not support proposal streams. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// Returns the error from `peer_client`, which is called only if a stream has to be opened.

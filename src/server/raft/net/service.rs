@@ -45,7 +45,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Creates a service that always serves `Identify`, and serves the other calls while `slot` holds the node.
+    /// Creates the service for calls from other replicas. It serves `Identify` at all times, but the other calls only
+    /// while the shared cell `slot` holds a running Raft node.
     pub(in crate::raft) fn new(introduction: Arc<ArcSwap<Introduction>>, slot: NodeSlot) -> Service {
         Service { introduction, slot, early_callers: Arc::default() }
     }

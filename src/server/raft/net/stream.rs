@@ -67,9 +67,11 @@ impl StallTimeout {
     }
 }
 
-/// Builds the wire message for an append request, adding the cluster's logical time, the age of the leader's last
-/// quorum acknowledgement and the time for which it has been unable to commit. Only the first message of a stream needs
-/// a `caller`.
+/// Builds the wire message for an append request. `caller` identifies the sender, and is needed only in the first
+/// message of a stream.
+///
+/// The message also carries the cluster's logical time, the age of the leader's last quorum acknowledgement, and the
+/// time for which the leader has been unable to commit.
 pub fn append_message(
     clock: &Clock,
     request: &AppendEntriesRequest<TypeConfig>,
@@ -247,7 +249,8 @@ async fn wait_for_first_item<S: Stream + Unpin>(input: S) -> impl Stream<Item = 
     stream::iter(first).chain(input)
 }
 
-/// Drops requests that carry only a commit index if the next request follows quickly and carries it too.
+/// Filters a stream of append requests to save messages. A request that only updates the commit index is dropped if
+/// another request follows quickly, since that one carries the commit index too.
 ///
 /// The first request is always sent immediately. While the leader is not busy, a commit-only request merely yields to
 /// other tasks, so that the caller gets its response first.
