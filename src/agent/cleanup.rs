@@ -128,8 +128,9 @@ pub(crate) async fn run_plan_with_templates(
     })
 }
 
-/// Returns the epochs of the worker's leases. A job that runs as the agent's user can lock the agent out of the
-/// worker's directories, so this reopens them if necessary. The `files` step restores their exact modes.
+/// Returns the epochs of the leases that have a directory on this worker. If a job that ran as the agent's user has
+/// made the worker's directories unreadable, this first gives their owner full access again. The `files` cleaning step
+/// later restores their exact modes.
 fn list_leases(worker: &WorkerPaths) -> std::io::Result<Vec<u64>> {
     match worker.epochs() {
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
@@ -211,8 +212,8 @@ async fn run_plan_blocking(
     })
 }
 
-/// Deletes the files of earlier jobs if disk space is low. It reserves time for the health check before `deadline`, and
-/// uses at most half of the rest.
+/// Deletes the files of earlier jobs if disk space is low. The deletion may take half of the time that remains until
+/// `deadline` after subtracting the timeout of the health probes, which run later.
 async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
     let host = Arc::clone(target.roots.host());
     let check_timeout = duration_or(plan.check_timeout.as_ref().filter(|_| !plan.probes.is_empty()), Duration::ZERO);
@@ -224,8 +225,8 @@ async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant
     }
 }
 
-/// Runs the cleaning plan's steps, concurrently where they are independent. Returns their results, and `true` if
-/// another worker of this agent may be responsible for a leftover.
+/// Runs the cleaning plan's steps, concurrently where they are independent. Returns their results and a flag that is
+/// `true` if another worker of this agent may have caused a leftover that the steps found.
 async fn run_steps(
     plan: &CleaningPlan,
     templates: Option<&TemplateManager>,
@@ -287,8 +288,8 @@ fn skipped_step(name: &str, failed_step: &str) -> StepResult {
     StepResult { name: name.to_owned(), outcome: Outcome::Skipped.into(), evidence, ..StepResult::default() }
 }
 
-/// Compares the host with its recorded state from when the worker was last clean, and fails the last step if it finds
-/// leftovers of a kind that the plan should have removed.
+/// Looks for leftovers by comparing the host with the state that was recorded when the worker was last clean. If it
+/// finds any that the cleaning plan should have removed, it marks the last result in `steps` as failed.
 ///
 /// The leftovers are listed in that step's evidence. Returns `true` if another worker of this agent may be responsible
 /// for some of them.
@@ -331,8 +332,9 @@ fn compare_with_baseline(
     shared
 }
 
-/// Fails the last step if one of the worker's devices is missing. Call this after the hooks and probes, which may
-/// create device nodes. A plan that only stops the job does not return the worker to service, and is not affected.
+/// Marks the last result in `steps` as failed if one of the worker's devices is missing. Call this after the hooks and
+/// probes, which may create device nodes. A cleaning plan that only stops the job is exempt, because it does not put
+/// the worker back into service.
 fn check_devices(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult]) {
     if let (Err(error), Some(last)) = (target.roots.share().check_devices(), steps.last_mut())
         && plan.steps.iter().any(|step| step.kind() != Kind::Stop)
@@ -341,7 +343,7 @@ fn check_devices(plan: &CleaningPlan, target: &Target, steps: &mut [StepResult])
     }
 }
 
-/// Marks a finished step as failed, and appends `reason` to its evidence.
+/// Marks a finished cleaning step as failed, and appends `reason` to the summary of what the step observed.
 fn fail_step(step: &mut StepResult, reason: &str) {
     step.outcome = Outcome::Failed.into();
     step.observed = false;

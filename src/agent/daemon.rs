@@ -371,9 +371,10 @@ fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Hos
         .with_context(|| format!("cannot prepare the workers' directories in {}", config.state_dir.display()))
 }
 
-/// Loads or creates the record of a configured worker. A worker stays in its original pool until it has been retired
-/// there. If an earlier agent process retired the worker itself, for example when it stopped, the worker is put back
-/// into service.
+/// Loads the agent's saved state for a configured worker, or creates it.
+///
+/// If the settings now name a different pool, the worker stays in its original pool until it has been retired there. A
+/// worker that this agent retired itself, for example at shutdown, is put back into service.
 fn load_worker_record(state_dir: &StateFolder, worker: &WorkerConfig) -> anyhow::Result<WorkerRecord> {
     let fresh = WorkerRecord::new(&worker.pool, Facts::default());
     let record = match state_dir.worker(&worker.name)? {

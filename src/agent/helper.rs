@@ -88,7 +88,8 @@ fn run_helper_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
     }
 }
 
-/// Returns the `count` arguments that precede the final task argument.
+/// Extracts the command to run from a helper process's `arguments`. It consists of the `count` arguments before the
+/// last one, which describes the helper's task.
 fn command_arguments(arguments: &[OsString], count: usize) -> Vec<OsString> {
     let task = arguments.len().saturating_sub(1);
     arguments[task.saturating_sub(count)..task].to_vec()

@@ -183,8 +183,9 @@ impl Host {
         Ok(roots)
     }
 
-    /// Returns the paths of a worker like [`Self::roots`], for internal work that needs its own directories, such as
-    /// building templates. [`Self::other_workers`] does not list such a worker.
+    /// Creates the directories of a pseudo-worker, and returns its paths like [`Self::roots`]. The agent uses
+    /// pseudo-workers for its own work, such as building root file system templates. [`Self::other_workers`] does not
+    /// list them.
     pub(crate) fn internal_worker_paths(self: &Arc<Self>, worker: &str) -> io::Result<WorkerPaths> {
         let roots = self.paths_for_worker(worker.into())?;
         roots.create_directories()?;
@@ -245,8 +246,8 @@ impl Host {
         self.switches.allows("own-uid")
     }
 
-    /// Returns `true` if workers have their own CPUs, but jobs can leave them because the `cpuset` controller is
-    /// missing.
+    /// Returns `true` if workers have been assigned CPUs, but the host lacks the `cpuset` controller that would prevent
+    /// their jobs from using others.
     pub(crate) fn lacks_cpuset(&self) -> bool {
         self.enforcement.lacks_cpuset
     }
@@ -341,7 +342,7 @@ impl WorkerPaths {
         LeasePaths { roots: self.clone(), epoch, execution: None }
     }
 
-    /// Returns the epochs of the leases that have a directory, in ascending order.
+    /// Returns the epochs of this worker's leases whose directories exist on disk, in ascending order.
     pub fn epochs(&self) -> io::Result<Vec<u64>> {
         let mut epochs = Vec::new();
         for entry in fs::read_dir(self.leases())? {
@@ -390,14 +391,14 @@ impl WorkerPaths {
         format!("{}/{}/{token}", self.host.record.instance, self.name)
     }
 
-    /// Returns the prefix of the [`MARK`] environment entries that identify the job processes of all this agent's
-    /// workers.
+    /// Returns the `NAME=value` prefix by which the job processes of all this agent's workers are recognized. It
+    /// matches the [`MARK`] variable in their environments.
     pub(crate) fn agent_process_marker_prefix(&self) -> Vec<u8> {
         format!("{MARK}={}/", self.host.record.instance).into_bytes()
     }
 
-    /// Returns the prefix of the [`MARK`] environment entries that identify the processes of this worker's jobs and
-    /// cleaning runs.
+    /// Returns the `NAME=value` prefix by which the processes of this worker's jobs and cleaning runs are recognized.
+    /// It matches the [`MARK`] variable in their environments.
     pub(crate) fn process_marker_prefix(&self) -> Vec<u8> {
         format!("{MARK}={}/{}/", self.host.record.instance, self.name).into_bytes()
     }

@@ -110,7 +110,8 @@ mod limits {
     pub(super) const MAX_UNREAD_INPUT_BYTES: u64 = 16 << 20;
     /// The time allowed for a new supervisor process to record that it is responsible for its job.
     pub(super) const START_TIMEOUT: Duration = Duration::from_secs(10);
-    /// The timeout for locking a stream. Such locks are held only briefly, unless a job takes one in its own directory.
+    /// The timeout for locking the files that store a command's input or output. Such locks are held only briefly,
+    /// unless the job itself locks the files.
     pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
     /// The shortest interval for polling an execution's files.
     pub(super) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -146,7 +147,8 @@ pub struct JobSpec {
     pub cache: String,
     /// Whether to start with an empty cache.
     pub no_cache: bool,
-    /// The fresh root file system for the lease's commands, unless the lease has already started without one.
+    /// The fresh root file system in which to run the lease's commands. It is ignored if an earlier command of the
+    /// lease has started without one.
     pub root: Option<RootSpec>,
     /// The SHA-256 hash of the lease's secret.
     pub secret_sha256: Vec<u8>,
@@ -341,8 +343,8 @@ async fn wait_for_eof(pipe: &mut pipe::Receiver) {
     while matches!(pipe.read(&mut bytes).await, Ok(1..)) {}
 }
 
-/// Reserves a marker file, whose existence is all that matters. It is made as a hard link to the file `link_target`,
-/// because creating and deleting a new file for every job is slower.
+/// Creates the marker file `name`, whose contents do not matter. Where possible, it is a hard link to the existing file
+/// `link_target`, because creating and deleting a new file for every job is slower.
 fn reserve_marker_file(name: &Path, link_target: &Path) -> io::Result<()> {
     match fs::hard_link(link_target, name) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => record::create_private_file(name).map(drop),
@@ -350,8 +352,8 @@ fn reserve_marker_file(name: &Path, link_target: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns the result of starting a command if it is already decided, because the command has a supervisor or the lease
-/// was stopped. Returns `None` otherwise.
+/// Checks whether a request to start a command can be answered without starting anything. Returns `Existing` if the
+/// command already has a supervisor process, `Stopped` if the lease has been stopped, and `None` otherwise.
 pub(crate) fn start_result_if_decided(lease: &LeasePaths) -> io::Result<Option<Result<StartOutcome, StartError>>> {
     if lease.records().join("lease.json").try_exists()? {
         return Ok(Some(Ok(StartOutcome::Existing)));
@@ -377,7 +379,7 @@ pub fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     })
 }
 
-/// Returns the state of an execution according to its supervisor's records.
+/// Determines the state of one of a lease's commands from the files that its supervisor process wrote.
 fn recorded_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     let directory = lease.records();
     let boot = process::boot_id()?;

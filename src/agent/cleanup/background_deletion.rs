@@ -176,7 +176,8 @@ pub(super) fn free_disk_space(host: &Arc<Host>, min_free: MinFreeDisk, control: 
     }
 }
 
-/// Waits a few seconds for the space of deleted files to become free, if the disk would otherwise fail its check.
+/// Waits up to a few seconds for the kernel to release the space of deleted files. Returns as soon as the directory's
+/// file system has the free space that `min_free` requires.
 ///
 /// A deleted file keeps its space while the kernel still refers to it, for example through the mount of a fresh root
 /// that is being torn down. btrfs also needs several syncs to free a file that was deleted while it was being written.

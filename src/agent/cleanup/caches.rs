@@ -53,8 +53,8 @@ mod limits {
     pub(super) const MAX_CACHES: usize = 256;
 }
 
-/// Moves the caches of ended leases back into the worker's cache store, and trims the store to `max_bytes`. This covers
-/// the leases whose epoch is at most `run_token`, the cleaning run's fencing token.
+/// Moves the cached directories of ended leases back into the worker's cache store, and trims the store to `max_bytes`.
+/// A lease counts as ended if its epoch is at most `run_token`, the cleaning run's fencing token.
 ///
 /// The `files` step calls this before it deletes the lease directories.
 pub(super) fn store_and_trim_caches(worker_paths: &WorkerPaths, run_token: u64, max_bytes: u64, tally: &mut StepTally) {
@@ -126,8 +126,8 @@ fn trim_cache_store(store: &Path, max_bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Measures a cache and syncs it to disk, unless it has been measured since its last lease. A job may take the cache
-/// concurrently.
+/// Syncs a stored cache to disk and records the sizes of its directories. Does nothing if that has been done since a
+/// job last used the cache. It is safe for a new job to start using the cache meanwhile.
 fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
     let directory = caches::open_directory(CWD, cache)?;
     let fd_path = PathBuf::from(open::proc_path(directory.as_fd()));
@@ -164,8 +164,8 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
     Ok(record::write(&fd_path.join(CACHE_SIZES_FILE), &CacheSizes { epoch, pieces })?)
 }
 
-/// Adds the size and last use of a file or directory tree to the totals of the cache directory that contains it.
-/// Entries that disappear during the scan are ignored.
+/// Adds the disk usage of the file or tree `name` to `piece.bytes`, and advances `piece.used` to the last time that one
+/// of its files was used. Entries that disappear during the scan are ignored.
 fn add_tree_disk_usage(
     piece: &mut CacheEvictionUnit,
     parent: BorrowedFd<'_>,

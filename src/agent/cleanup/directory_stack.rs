@@ -30,8 +30,8 @@ pub(super) struct DirectoryFrame {
     pub(super) batch: Vec<(u64, CString, FileType)>,
     pub(super) pass: DirectoryPass,
     pub(super) passes: u32,
-    /// Subdirectories that could not be removed and were so deep that this directory had to be reopened. Later passes
-    /// skip them.
+    /// The subdirectories that later attempts to empty this directory skip. They could not be removed, and are so deep
+    /// that this directory had to be closed and reopened to walk them.
     pub(super) skipped: HashSet<CString>,
     /// The number of entries that remain inside the skipped subdirectories.
     pub(super) left_in_skipped: u64,

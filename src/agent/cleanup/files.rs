@@ -106,8 +106,8 @@ pub(crate) fn remove_temporary_files(
     Ok(())
 }
 
-/// Empties a directory in place, restores its original attributes and counts the entries that remain. The operator's
-/// mounts are kept.
+/// Deletes a directory's contents, restores its `original` attributes, and counts the entries that remain in `tally`.
+/// The mounts in `baseline_mounts`, which the host's operator made, are kept.
 fn empty_directory(
     worker_paths: &WorkerPaths,
     directory: &Path,
@@ -305,8 +305,8 @@ impl<'a> LeaseFileRemoval<'a> {
     }
 }
 
-/// Returns `true` if an entry of `leases` or `tmp` must be removed, because it belongs to no lease or to one whose
-/// epoch is at most the cleaning run's token, `run_token`.
+/// Returns `true` if cleaning must remove this entry of a worker's `leases` or `tmp` directory. Entries are named by
+/// lease epoch, and only those above `run_token`, the cleaning run's fencing token, are kept.
 fn should_remove_lease_entry(name: &CStr, run_token: u64) -> bool {
     let epoch = name.to_str().ok().and_then(|name| name.parse::<u64>().ok());
     epoch.is_none_or(|epoch| epoch <= run_token)

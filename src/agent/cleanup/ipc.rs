@@ -21,8 +21,8 @@ use crate::processes::{StepControl, StepError, StepTally};
 use crate::residue::ipc_objects;
 use crate::residue::ipc_objects::MessageQueues;
 
-/// Removes the IPC objects and message queues of `uid` from the places that its jobs could reach, and counts those that
-/// remain.
+/// Removes the System V IPC objects and POSIX message queues of the user `uid`, and counts those that remain in
+/// `tally`. `reach` says how much of the host the user's jobs could modify, which limits the search.
 pub(super) fn remove_ipc_leftovers(
     uid: u32,
     reach: HostWriteAccess,

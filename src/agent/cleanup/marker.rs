@@ -28,7 +28,8 @@ use serde::{Deserialize, Serialize};
 use crate::host::{JOB_OUTCOME_FILE, LeasePaths, WorkerPaths};
 use crate::os::{open, record};
 
-/// The value saved in place of a job's declaration that its worker is unfit, after an operator has resumed the worker.
+/// The keyword that is saved when an operator puts a worker back into service. It replaces any job's declaration that
+/// the worker is broken or must not be reused.
 const RESUMED_MARKER: &str = "resumed";
 
 mod limits {
@@ -60,8 +61,8 @@ impl UnfitDeclaration {
     }
 }
 
-/// Reads and saves a job's declaration that its worker is unfit, before the job's directory is removed. A later job
-/// that declares nothing cancels an earlier declaration.
+/// Saves a job's declaration that its worker is broken or must not be reused, so that it survives the removal of the
+/// job's directory. If a later job has declared nothing, deletes the saved declaration instead.
 ///
 /// Returns the claim if it could not be saved, so that the caller can retry after freeing disk space.
 pub(super) fn save_declaration_before_removal(worker_paths: &WorkerPaths, run_token: u64) -> Option<UnfitDeclaration> {
@@ -82,8 +83,8 @@ pub(super) fn save_declaration_before_removal(worker_paths: &WorkerPaths, run_to
     None
 }
 
-/// Returns the newest declaration that the worker is unfit, among the leases whose epoch is at most `run_token`. Leases
-/// from before an operator last resumed the worker are ignored.
+/// Returns the newest declaration by a job that the worker is broken or must not be reused. Ignores leases with an
+/// epoch above `run_token`, and those from before an operator last put the worker back into service.
 fn find_newest_declaration(worker_paths: &WorkerPaths, run_token: u64) -> Option<UnfitDeclaration> {
     let resumed_epoch = read_saved_declaration(worker_paths)
         .filter(|saved| saved.word == RESUMED_MARKER)

@@ -21,7 +21,8 @@ mod limits {
     pub(super) const SOCKET_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 }
 
-/// Kills the user's processes that hold its listening sockets, and counts the sockets that remain open.
+/// Closes the listening sockets of the user `uid` by killing that user's processes that hold them. Sockets that remain
+/// open are counted in `tally`.
 pub(super) fn close_listening_sockets(
     uid: u32,
     scope: &ProcessSearchScope,
@@ -60,7 +61,8 @@ pub(super) fn close_listening_sockets(
     }
 }
 
-/// Verifies that no process in `scope` is alive, which implies that their sockets are closed.
+/// Checks that the leases in `scope` have no live process that could hold a socket open. Any such process is counted as
+/// a leftover in `tally`.
 ///
 /// This is used when jobs run as the agent's user, so that a socket's owner does not identify the worker.
 pub(super) fn verify_no_processes(
@@ -83,9 +85,9 @@ pub(super) fn verify_no_processes(
     }
 }
 
-/// Returns a retry callback for waiting until closing sockets and similar transient leftovers disappear. Call it after
-/// each scan that found some. It sleeps briefly and returns `true`, or returns `false` once the leftovers have
-/// outlasted the timeout.
+/// Returns a callback that decides whether to scan again for leftovers that may disappear by themselves, such as
+/// closing sockets. Call it after each scan that found some. It sleeps briefly and returns `true`, or returns `false`
+/// once `SOCKET_CLOSE_TIMEOUT` has passed.
 ///
 /// On a busy host, a single scan can take longer than the timeout. The timeout therefore starts after the first scan,
 /// and only a scan that began after the timeout is conclusive.

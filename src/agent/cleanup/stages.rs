@@ -25,8 +25,8 @@ use remuda_wire::v1::step::Kind;
 /// after another, and the lanes run concurrently.
 pub(super) type ConcurrentSteps = Vec<Vec<usize>>;
 
-/// Returns the lane for a kind of cleaning step. Steps in different lanes may run concurrently, and `None` means that
-/// the step must run alone.
+/// Returns the number of the lane in which this kind of cleaning step runs. A lane is a sequence of steps that may run
+/// concurrently with other lanes. `None` means that the step must run alone.
 fn lane_for_step_kind(kind: Kind) -> Option<usize> {
     match kind {
         Kind::Files | Kind::Temp => Some(0),

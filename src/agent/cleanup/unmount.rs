@@ -32,8 +32,8 @@ mod limits {
     pub(super) const BUSY_MOUNT_TIMEOUT: Duration = Duration::from_millis(300);
 }
 
-/// Unmounts everything below the worker's directory, and all mounts on or in the extra `directories` except
-/// `baseline_mounts`, which the operator made.
+/// Unmounts what jobs left mounted below the worker's directory, and at or below the pool's extra `directories`. In the
+/// latter, it keeps the `baseline_mounts`, which the host's operator made.
 pub(crate) fn unmount_leftovers(
     worker_paths: &WorkerPaths,
     directories: &[PathBuf],

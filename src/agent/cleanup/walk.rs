@@ -436,8 +436,8 @@ impl<'a> TreeDeleter<'a> {
         Ok(())
     }
 
-    /// Restarts from the top of the tree after another process moved a directory that was being emptied. The abandoned
-    /// directories are left for the next walk.
+    /// Continues a deletion from the top of the tree, after another process has moved a directory that was being
+    /// emptied. The directories that are popped from `stack` count as not removed, and are left for the next attempt.
     fn unwind_to_top(&mut self, stack: &mut Vec<DirectoryFrame>, reason: &str) {
         self.evidence.note("moved-away", reason);
         while stack.len() > 1 {

@@ -30,8 +30,8 @@ mod limits {
     /// How long a stopping agent waits for its remaining workers to be retired, once `finish_seconds` has passed and no
     /// worker is being cleaned.
     pub(super) const FORCED_RETIREMENT_TIMEOUT: Duration = Duration::from_secs(60);
-    /// How long a departing agent waits for the cluster to confirm a heartbeat that acknowledges the retirement of its
-    /// workers. This allows a few attempts.
+    /// How long a stopping agent keeps trying to tell the cluster, by heartbeat, that it knows that its workers are
+    /// retired. This allows a few attempts.
     pub(super) const RETIREMENT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
     /// How long a stopping agent without jobs waits for a cluster that does not respond. It outlasts a failover, and is
     /// below the time after which systemd kills a service by default.
@@ -109,8 +109,8 @@ impl Agent {
         self.acknowledge_retirements().await;
     }
 
-    /// Waits until no worker has been cleaning for `timeout`. Cleaning extends the wait only while the cluster
-    /// responds, because without the cluster nothing limits the duration and number of cleaning runs.
+    /// Waits until `timeout` has passed without any worker being cleaned. Cleaning is ignored while the cluster is
+    /// unreachable, because nothing would then limit the duration and number of cleaning runs.
     pub(super) async fn until_no_cleaning_for(&self, timeout: Duration) {
         let mut last_cleaning = Instant::now();
         while last_cleaning.elapsed() < timeout {
@@ -125,8 +125,8 @@ impl Agent {
         }
     }
 
-    /// Asks the registry to retire a worker, and waits until it is retired or its cleaning is postponed. If
-    /// `end_lease_now` is set, its lease is ended immediately.
+    /// Asks the cluster to retire a worker, and waits until it has. The wait also ends if the worker's cleaning is
+    /// delayed for too long to wait for. If `end_lease_now` is set, the worker's current lease is ended immediately.
     async fn retire(&self, worker: &WorkerHandle, end_lease_now: bool) {
         let mut status = worker.status();
         let mut sessions = self.sessions.status.subscribe();

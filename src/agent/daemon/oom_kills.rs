@@ -37,7 +37,8 @@ async fn reported_kills(rig: &Rig, run_token: u64) -> Option<u64> {
     report.receipt.as_ref().unwrap().measures.as_ref().unwrap().oom_kills_worker
 }
 
-/// Leases and returns the worker. Returns the fencing token of the resulting cleaning run.
+/// Makes the fake registry lease the worker and then end that lease. Returns the fencing token of the cleaning run that
+/// follows.
 fn lease_and_return(rig: &Rig) -> u64 {
     let epoch = rig.registry.lease(WORKER_NAME, b"s");
     rig.registry.change(|memory| {

@@ -31,8 +31,9 @@ use crate::os::open::proc_path;
 /// The name prefix of directories that could not be deleted.
 const FAILED_DELETION_PREFIX: &str = "stays-";
 
-/// Makes these directories of ended jobs inaccessible to all jobs, where possible, so that they can be deleted later.
-/// They must be in the worker's `aside` directory, which is at `aside_path`.
+/// Makes ended jobs' directories accessible only to the agent's user, so that their deletion can wait. `names` are
+/// entries of `aside`, the worker's directory for files awaiting deletion, whose path is `aside_path`. Does nothing if
+/// jobs run as the agent's user or something is mounted below `aside`.
 pub(crate) fn make_inaccessible(
     host: &Host,
     aside_path: &Path,
@@ -74,7 +75,7 @@ pub(crate) fn all_pending_deletion_directories(host: &Host) -> io::Result<Vec<Pa
     workers.map(|worker| Ok(worker?.path().join("aside"))).collect()
 }
 
-/// Moves a directory aside, to be deleted in the background.
+/// Moves a directory into the worker's `aside` directory, whose contents are deleted in the background.
 pub(crate) fn set_aside_for_deletion(directory: &Path, worker: &WorkerPaths) -> io::Result<()> {
     let aside = worker.aside().join(uuid::Uuid::new_v4().simple().to_string());
     let closed = fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o700));
@@ -90,7 +91,8 @@ pub(crate) fn has_pending_deletions(host: &Host) -> io::Result<bool> {
     Ok(all_pending_deletion_directories(host)?.iter().any(|aside| has_entries(aside)))
 }
 
-/// Marks a directory that could not be deleted, so that the next cleaning run handles it.
+/// Renames a directory whose background deletion failed, adding a prefix that makes the next cleaning run handle it.
+/// `aside` is its parent, the worker's directory for files awaiting deletion.
 pub(crate) fn mark_deletion_failed(aside: BorrowedFd<'_>, name: &CStr) -> Result<(), Errno> {
     let new_name = [FAILED_DELETION_PREFIX.as_bytes(), name.to_bytes()].concat();
     rustix::fs::renameat_with(aside, name, aside, new_name, RenameFlags::NOREPLACE)

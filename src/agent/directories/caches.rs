@@ -115,7 +115,8 @@ pub(crate) fn read_cache_sizes(cache: &Path) -> CacheSizes {
     record::read(&cache.join(CACHE_SIZES_FILE)).ok().flatten().unwrap_or_default()
 }
 
-/// Returns `true` if this worker can have caches, which requires that jobs cannot reach each other's.
+/// Returns `true` if this worker can keep cached directories between jobs. That requires enough isolation to prevent a
+/// job from reading other jobs' caches.
 pub(crate) fn supports_caches(worker_paths: &WorkerPaths) -> bool {
     worker_paths.uid().is_some()
         || worker_paths.host().capabilities().namespaces && worker_paths.host().restricts_privileges()
@@ -265,7 +266,8 @@ pub(crate) fn open_directory(parent: impl std::os::fd::AsFd, name: impl rustix::
     Ok(rustix::fs::openat(parent, name, flags, Mode::empty())?)
 }
 
-/// Moves the job's directory at `top/path` into a cache, and returns a handle to it.
+/// Moves the job's directory at `top/path` into the directory `cache` under the name `part`, and returns a handle to
+/// it.
 fn move_into_cache(top: &Path, path: &Path, cache: &OwnedFd, part: &str) -> io::Result<OwnedFd> {
     let mut names = path.iter();
     let name = names.next_back().ok_or(ErrorKind::InvalidInput)?;

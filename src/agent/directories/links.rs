@@ -71,8 +71,8 @@ pub(crate) fn resolve_real_paths(configured: &[PathBuf], worker_paths: &WorkerPa
     configured.iter().map(real).collect()
 }
 
-/// Returns `true` if a job has been given access to this extra directory of the pool, according to the worker's
-/// recorded clean state.
+/// Returns `true` if one of the worker's jobs has had access to `directory`, an extra directory that the pool
+/// configures. This is looked up in the worker's `baseline.json`.
 fn was_given_to_job(worker_paths: &WorkerPaths, directory: &Path) -> io::Result<bool> {
     #[derive(Deserialize)]
     struct Baseline {
@@ -97,15 +97,17 @@ pub(crate) fn record_real_paths(
     record::write_unsynced(&record_path(worker_paths), &real_paths)
 }
 
-/// Accepts the current targets of the symlinks that lead to the pool's extra directories, after an operator has resumed
-/// the worker. Paths that had no links still may not gain any.
+/// Forgets where the symlinks to the pool's extra directories pointed before the last job, so that cleaning accepts
+/// their current targets. Called when an operator puts the worker back into service. A new symlink in a path that had
+/// none is still an error.
 pub(crate) fn accept_link_targets(worker_paths: &WorkerPaths) -> io::Result<()> {
     let Some(mut real_paths) = record::read::<RealPaths>(&record_path(worker_paths))? else { return Ok(()) };
     real_paths.retain(|name, real| name == real);
     record::write_unsynced(&record_path(worker_paths), &real_paths)
 }
 
-/// Deletes the recorded real paths of the pool's extra directories, if the cleaning plan has emptied those directories.
+/// Deletes the record of what the paths of the pool's extra directories resolved to before the job. Does nothing unless
+/// `plan` has a step that empties those directories.
 pub(crate) fn clear_real_paths(worker_paths: &WorkerPaths, plan: &CleaningPlan) -> io::Result<()> {
     if plan.folders.is_empty() || !plan.steps.iter().any(|step| step.kind() == Kind::Temp) {
         return Ok(());
@@ -120,8 +122,8 @@ fn record_path(worker_paths: &WorkerPaths) -> PathBuf {
     worker_paths.kept().join("ways")
 }
 
-/// Builds the error for a link whose target changed, which could make cleaning empty an arbitrary directory. The paths
-/// come last, because long evidence is truncated at the end.
+/// Builds the error for a symlink whose target changed during a job, which could make cleaning empty an arbitrary
+/// directory. The paths come last in the message, because cleaning receipts cut off the end of long messages.
 fn link_changed_error(directory: &Path, previous: &Path) -> io::Error {
     let directory = directory.display();
     let previous = previous.display();

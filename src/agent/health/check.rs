@@ -83,7 +83,8 @@ impl<'a> Check<'a> {
         results
     }
 
-    /// Marks the result of a probe that was interrupted by the check's timeout as timed out.
+    /// Changes a probe's result to "timed out". Used when the timeout of the whole health check has interrupted the
+    /// probe.
     fn mark_timed_out(&self, result: ProbeResult) -> ProbeResult {
         let mut summary = format!("killed: still running when health.check_timeout ({:?}) ran out", self.time);
         let (last_try, output) = result.detail.split_once('\n').unwrap_or((&result.detail, ""));

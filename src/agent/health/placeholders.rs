@@ -15,7 +15,8 @@ use remuda_wire::v1::probe::Action;
 
 type Annotations = BTreeMap<String, String>;
 
-/// Returns the probe for a worker with these annotations, or a message that says which annotation is unusable.
+/// Returns a copy of the probe with its `{annotation.NAME}` placeholders replaced by a worker's annotations. The error
+/// says which annotation is unusable.
 pub(super) fn expand_probe(probe: &Probe, annotations: &Annotations) -> Result<Probe, String> {
     let mut probe = probe.clone();
     match &mut probe.action {

@@ -76,8 +76,9 @@ impl From<String> for ProbeFailure {
     }
 }
 
-/// Runs one probe, including its retries. Unless `honor_period` is set, attempts are at most the default period apart.
-/// If cancelled, returns promptly with a failed result that describes the last attempt.
+/// Runs one health probe, including its retries. The delay between attempts is the probe's period, which is capped at
+/// the default period unless `honor_period` is set. If cancelled, returns promptly with a failed result that describes
+/// the last attempt.
 #[tracing::instrument(name = "probe", level = "error", skip_all, fields(probe = probe.name))]
 pub(super) async fn run_probe(
     probe: &Probe,
@@ -111,7 +112,8 @@ fn more_conclusive_outcome(one: Outcome, other: Outcome) -> Outcome {
     std::cmp::max_by_key(one, other, rank)
 }
 
-/// Calls `attempt` with the probe's timeout until one of its thresholds is reached, and `sleep` before each attempt.
+/// Repeats a health probe until it reaches its threshold of consecutive successes or failures, and returns the outcome
+/// and the last message. `attempt` makes one attempt with the given timeout, and `sleep` waits before each.
 async fn run_probe_attempts<F: Future<Output = Result<String, ProbeFailure>>, S: Future<Output = ()>>(
     probe: &Probe,
     honor_period: bool,

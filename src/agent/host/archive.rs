@@ -102,8 +102,8 @@ impl Archive {
         self.directory.join(epoch.to_string())
     }
 
-    /// Adds a job to the archive. `fill` receives the job's directory and writes the record there. It must be safe to
-    /// repeat.
+    /// Adds the job with this lease epoch to the archive. `unread` says whether a client has yet to read its output.
+    /// `fill` writes the job's record into the directory that it is given, and must be safe to repeat.
     pub(crate) fn add(
         &self,
         epoch: u64,
@@ -129,8 +129,8 @@ impl Archive {
         filled.map(drop)
     }
 
-    /// Records that a client has read all of a job's output. `will_be_added` is set for a detached job that may not
-    /// have been archived yet.
+    /// Records that a client has read all output of the job with this lease epoch. Set `will_be_added` for a detached
+    /// job that may not be in the archive yet, so that it counts as read once it is added.
     pub(crate) fn mark_output_read(&self, epoch: u64, will_be_added: bool) {
         let mut index = self.index();
         match index.get_mut(&epoch) {

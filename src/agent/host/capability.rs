@@ -146,8 +146,8 @@ impl Capabilities {
         self.capability_names(false)
     }
 
-    /// Returns one line per missing capability, with the fallback that the agent uses, for inclusion in the receipts of
-    /// cleaning runs.
+    /// Describes each isolation or cleanup feature that the host lacks, and what the agent does instead, in one line
+    /// each. The lines are included in cleaning receipts.
     pub fn shortfalls(&self) -> Vec<String> {
         let shortfalls = self.missing().into_iter().map(|name| match fallback_description(&name) {
             Some(fallback) => format!("{name}: {fallback}"),

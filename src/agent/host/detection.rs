@@ -164,7 +164,7 @@ impl Host {
 }
 
 impl LeasePaths {
-    /// Returns a copy of these lease paths that has the user ID with which the job must run.
+    /// Looks up the user ID with which this lease's job must run, and returns a copy of `self` that carries that ID.
     ///
     /// If the worker still has an ID from an earlier range, it gets a new one, provided that this is the
     /// `is_first_command` attempt to start the job and no leftovers of the old user remain.
@@ -180,7 +180,8 @@ impl LeasePaths {
         Ok(Self { roots: host.paths_for_worker(Arc::clone(worker))?, ..self.clone() })
     }
 
-    /// Returns `true` if earlier leases may have left something that belongs to `uid`.
+    /// Returns `true` if the worker's earlier jobs may have left files or other objects that the user `uid` owns.
+    /// `directories` are the pool's extra directories, which are searched too.
     fn may_have_leftovers(&self, uid: u32, directories: &[PathBuf]) -> io::Result<bool> {
         let roots = &self.roots;
         let own = self.epoch.to_string();

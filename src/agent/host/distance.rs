@@ -129,7 +129,8 @@ impl HeartbeatSample {
         self.answered.duration_since(self.sent).saturating_sub(self.held)
     }
 
-    /// Returns the bounds of the clock skew at `now`, when this host's wall clock reads `wall_ms`.
+    /// Uses this heartbeat to compute lower and upper bounds on the skew between this host's clock and the leader's.
+    /// `wall_ms` is this host's wall time at `now`. Returns `None` if the leader reported no time.
     fn skew(&self, now: Instant, wall_ms: u64) -> Option<ClockSkew> {
         let millis = |duration: Duration| i128::try_from(duration.as_millis()).unwrap_or(i128::MAX);
         let leader = i128::from(self.leader_wall_ms?);

@@ -58,7 +58,8 @@ pub(crate) fn recorded_access(worker_paths: &WorkerPaths) -> io::Result<HostWrit
     Ok(record::read(&record_path(worker_paths))?.unwrap_or(HostWriteAccess::Nothing))
 }
 
-/// Returns `true` if a job that could modify the host has been recorded.
+/// Returns `true` if, since the worker was last clean, it has started a job that could modify the host outside the
+/// job's own directories.
 pub(crate) fn has_access_record(worker_paths: &WorkerPaths) -> io::Result<bool> {
     Ok(recorded_access(worker_paths)? > HostWriteAccess::Nothing)
 }
@@ -69,8 +70,8 @@ pub(crate) fn record_job_access(worker_paths: &WorkerPaths) -> io::Result<()> {
     if reach > recorded_access(worker_paths)? { record::write(&record_path(worker_paths), &reach) } else { Ok(()) }
 }
 
-/// Clears the record of what jobs could modify after cleaning found no leftovers, if the plan searched everywhere that
-/// a job could have reached.
+/// Deletes the record of how much of the host the worker's jobs could modify. Call this after cleaning found no
+/// leftovers. The record is kept if `plan` did not search everywhere that a job could have written.
 pub(crate) fn clear_access_record(worker_paths: &WorkerPaths, plan: &CleaningPlan) -> io::Result<()> {
     let required_step = if worker_paths.uid().is_some() { Kind::Temp } else { Kind::Baseline };
     if !plan.steps.iter().any(|step| step.kind() == required_step) {

@@ -57,8 +57,8 @@ struct OomRecord {
     /// contained out-of-memory kills.
     #[serde(default)]
     reported: Option<(u64, u64)>,
-    /// The host's kill count and the sequence number of the last kill's log record, as of the last read of the kernel
-    /// log.
+    /// How far the kernel log has been searched for out-of-memory kills: the host's total number of kills at the last
+    /// search, and the log sequence number of the last kill.
     #[serde(default)]
     looked: (u64, u64),
     /// Whether there have been out-of-memory kills since the last read of the kernel log that could not be looked up,
@@ -86,8 +86,9 @@ impl OomKills {
 }
 
 impl OomRecord {
-    /// Records the out-of-memory kills found in each lease's cgroup. If an operator has `resumed` the worker, resets
-    /// all counts instead.
+    /// Stores the out-of-memory kill counts in `found`, which are pairs of a lease's epoch and its cgroup's count.
+    /// `resumed` means that an operator has put the worker back into service. All counts are then dropped, and counting
+    /// restarts from `host`, the host's current total.
     fn record_cgroup_kills(&mut self, found: impl Iterator<Item = (u64, u64)>, host: Option<u64>, resumed: bool) {
         self.jobs.extend(found.filter(|(_, kills)| *kills > 0));
         if resumed {
@@ -97,8 +98,8 @@ impl OomRecord {
         }
     }
 
-    /// Marks the host's first `host_kill_count` out-of-memory kills as unrelated to this worker, so that they are not
-    /// looked up in the kernel log.
+    /// Records that the first `host_kill_count` out-of-memory kills since boot are unrelated to this worker, so that
+    /// they are not looked up in the kernel log.
     fn skip_kills_up_to(&mut self, host_kill_count: u64) {
         self.looked.0 = self.looked.0.max(host_kill_count);
     }
@@ -108,7 +109,8 @@ impl OomRecord {
         host_kill_count > self.looked.0.max(self.host)
     }
 
-    /// Attributes the worker's new out-of-memory kills in the kernel log to the lease with this epoch.
+    /// Searches the kernel log for new out-of-memory kills of this worker's processes, and adds them to the count of
+    /// the lease with this epoch.
     ///
     /// `snapshot` is the host's kill count with the log at that moment. `is_ours` returns `None` for a kill that cannot
     /// be attributed.
@@ -134,14 +136,15 @@ impl OomRecord {
         self.log_missed = false;
     }
 
-    /// Returns the out-of-memory kills that no accepted receipt covers yet, given the host's current kill count.
+    /// Returns the numbers of out-of-memory kills since the registry last accepted a cleaning receipt for the worker.
+    /// `host` is the host's total since boot.
     fn unacknowledged_oom_kills(&self, host: Option<u64>) -> OomKills {
         let worker = Some(self.jobs.values().sum());
         OomKills { host: host.map(|count| count.saturating_sub(self.host)), worker }
     }
 
-    /// Subtracts the out-of-memory kills in a receipt that the registry accepted from the counts. Accepting the same
-    /// cleaning run again has no effect.
+    /// Records that the registry accepted the receipt of the cleaning run `run_token`, so that the out-of-memory
+    /// `kills` in it are not reported again. A second call for the same cleaning run has no effect.
     fn accept(&mut self, run_token: u64, kills: OomKills) {
         if self.run < run_token {
             self.run = run_token;
@@ -151,16 +154,17 @@ impl OomRecord {
         }
     }
 
-    /// Treats the last reported cleaning receipt as accepted if the worker has been available or leased since.
-    /// `last_available_token` is the highest fencing token at which the worker was seen in one of those states.
+    /// Stops reporting the out-of-memory kills in the last cleaning receipt if the worker has been available or leased
+    /// since, which proves that the registry accepted the receipt. `last_available_token` is the highest fencing token
+    /// at which the worker was seen in one of those states.
     fn accept_if_worker_was_available(&mut self, last_available_token: u64) {
         if let Some((run, host)) = self.reported.take().filter(|(run, _)| *run <= last_available_token) {
             self.accept(run, OomKills { host: Some(host), worker: None });
         }
     }
 
-    /// Adapts the record to the current boot. After a reboot the host's count restarts at zero, but the worker's
-    /// unaccepted kills are kept.
+    /// Resets the host-wide count of out-of-memory kills if this record is from a boot other than `boot_id`. The kills
+    /// in the worker's own jobs are kept, because they still have to be reported.
     fn for_boot(self, boot_id: String) -> Self {
         if self.boot_id == boot_id {
             self
@@ -194,8 +198,8 @@ pub fn begin(worker_paths: &WorkerPaths, resumed: bool, last_available_token: u6
     write_record(worker_paths, &before, &oom_record)
 }
 
-/// Excludes all earlier out-of-memory kills from attribution to the job that is about to start. By the time it ends,
-/// the kernel log may no longer list them.
+/// Records the host's current count of out-of-memory kills, so that none of them is blamed on the job that is about to
+/// start. By the time that job ends, the kernel log may no longer list them.
 pub(crate) fn skip_earlier_oom_kills(worker_paths: &WorkerPaths) -> io::Result<()> {
     let _guard = RECORD_LOCK.lock();
     let before = read_record(worker_paths)?;
@@ -233,8 +237,8 @@ fn read_kill_count_and_log() -> io::Result<(u64, Vec<OomKill>)> {
     Err(io::Error::other("the kernel's out-of-memory kill count keeps changing"))
 }
 
-/// Returns the user IDs of the processes that were killed since the host's kill count was `earlier_count`, as far as
-/// the kernel log still lists them.
+/// Returns the user IDs of the processes that were killed for lack of memory after the host's first `earlier_count`
+/// such kills. Kills that the kernel log no longer lists are omitted.
 pub(crate) fn users_killed_since(earlier_count: u64) -> io::Result<Vec<u32>> {
     let (count, log) = read_kill_count_and_log()?;
     let new_kills = usize::try_from(count.saturating_sub(earlier_count)).unwrap_or(usize::MAX);

@@ -29,7 +29,8 @@ const FRESH_ROOT_UID_REGIONS: [Range<u64>; 2] = [0x8000_0000..0xfff0_0000, 0x700
 const UID_CLAIM_FILE_PREFIX: &str = "root-";
 
 impl Host {
-    /// Returns the first ID of the range that is recorded in `file`, claiming a range on first use.
+    /// Returns the start of the user ID range that is recorded in `file`. If there is none yet, reserves an unused
+    /// range on the host and records it there.
     pub(crate) fn claim_uid_range(&self, file: &Path) -> io::Result<u32> {
         let recorded = || record::read(file).ok().flatten();
         if let Some(first) = recorded() {

@@ -62,8 +62,8 @@ pub(crate) struct ShortPaths {
 }
 
 impl ShortPaths {
-    /// Picks a path for each of the lease's directories: its first short path in `links`, or its real path if it has
-    /// none.
+    /// Chooses the paths at which a job sees its working, home, runtime and temporary directories. `links` holds pairs
+    /// of a short alias and a real path. Each directory gets its first alias, or its real path if it has none.
     pub(crate) fn from_links(links: Vec<(PathBuf, PathBuf)>, lease: &LeasePaths) -> Self {
         let path = |directory: PathBuf| {
             let end = links.iter().find(|(_, real_path)| *real_path == directory);
@@ -111,8 +111,8 @@ impl LeasePaths {
         ShortPaths::from_links(links, self)
     }
 
-    /// Returns the paths of a job that uses the cache with this name. Its working directory and home are the same for
-    /// all of the cache's jobs on this worker, provided that jobs have their own namespaces.
+    /// Returns the paths at which a job sees its directories when it uses the named cache. If jobs have their own
+    /// namespaces, all jobs that use this cache on this worker get the same working and home directory paths.
     pub(crate) fn short_paths_for_cache(&self, cache: &str) -> ShortPaths {
         let paths = self.short_paths();
         if cache.is_empty() || !self.roots.host.capabilities().namespaces || paths.work != self.work() {
@@ -156,8 +156,8 @@ impl LeasePaths {
         Ok(links)
     }
 
-    /// Returns a short symlink in the state directory's subdirectory `directory` that points to `part` of the worker's
-    /// directory. Creates it if needed.
+    /// Returns the path of a symlink with a short name that points to the worker's subdirectory named `part`. The link
+    /// is created, if it is missing, in the subdirectory `directory` of the agent's state directory.
     fn create_short_link(&self, directory: &str, part: &str) -> io::Result<PathBuf> {
         let directory = self.roots.host.state.join(directory);
         let target = Path::new("../workers").join(&*self.roots.name).join(part);

@@ -197,7 +197,8 @@ impl UserIds {
 }
 
 impl UserIdRecord {
-    /// Switches to a new range. All workers keep their current IDs for now.
+    /// Makes `span` the range from which user IDs are assigned. Workers keep their IDs from the old range until they
+    /// are reassigned individually.
     fn with_range(self, span: IdRange) -> Self {
         let mut held = self.held;
         let given = self.given.into_iter().filter(|(_, offset)| *offset < self.span.count);
@@ -225,7 +226,8 @@ impl UserIdRecord {
     }
 }
 
-/// Returns the user ID recorded for a worker, even if the range has since been claimed by someone else.
+/// Reads a worker's user ID from `users.json` in the agent's `state` directory. Does not check whether someone else has
+/// since claimed the range that contains the ID.
 pub(super) fn recorded_uid(state: &Path, instance: &str, worker: &str) -> io::Result<Option<u32>> {
     let record = record::read::<UserIdRecord>(&state.join("users.json"))?.filter(|record| record.instance == instance);
     Ok(record.and_then(|record| record.uid_of(worker)))
@@ -282,7 +284,8 @@ impl IdRangeClaim {
         IdRange { first, count: self.count }
     }
 
-    /// Returns `true` if the claiming agent's record still uses this range, or cannot be read.
+    /// Returns `true` if the agent that made this claim still uses the user ID range that starts at `first`. Also
+    /// returns `true` if that agent's `users.json` cannot be read.
     fn is_still_in_use(&self, first: u32) -> bool {
         match record::read::<UserIdRecord>(&self.state.join("users.json")) {
             Ok(Some(record)) if record.instance == self.instance => {

@@ -144,7 +144,7 @@ impl Extractor {
         Ok(self.result)
     }
 
-    /// Adds to the size of the layer. Fails if that exceeds the limit.
+    /// Adds `bytes` to the running total of the image layer's unpacked size. Fails if the total exceeds the size limit.
     fn count(&mut self, bytes: u64) -> io::Result<()> {
         self.result.bytes = self.result.bytes.saturating_add(bytes);
         if self.result.bytes > self.limits.max_bytes { Err(ErrorKind::FileTooLarge.into()) } else { Ok(()) }
@@ -315,7 +315,8 @@ impl Extractor {
         Ok(())
     }
 
-    /// Removes a file or directory, except for the parts of it that come from this layer.
+    /// Removes what the image's lower layers have at or below `path`. Anything that the layer being extracted has
+    /// created is kept.
     fn remove_lower(&self, path: &Path) -> io::Result<()> {
         match self.own_paths.contains(&self.hasher.hash_one(path)) {
             true if is_directory(path) => self.remove_lower_entries(path),

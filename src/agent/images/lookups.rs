@@ -119,12 +119,14 @@ impl TagLookupCache {
         Ok((image, None))
     }
 
-    /// Returns the image that a name and login referred to last, unless it is too old or known to be outdated.
+    /// Returns the cached result of the last lookup of the image name and login in `key`. Returns `None` if there is
+    /// none, or if it is too old or known to be outdated.
     pub(super) fn last_image(&self, key: LookupKey) -> Option<ResolvedImage> {
         self.usable(key)?.image
     }
 
-    /// Returns the digest that a name last referred to, for any login. It is only verified if the image has been read.
+    /// Returns the digest from the most recent lookup of this image name, with any login. Unless the image's manifest
+    /// has been downloaded, this is only what the container registry reported, and is unverified.
     pub(super) fn last_digest(&self, name: &ImageName) -> Option<String> {
         newest(&self.0.lock(), name)
             .map(|lookup| lookup.image.as_ref().map_or(&lookup.digest, |image| &image.digest).clone())

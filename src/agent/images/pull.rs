@@ -51,8 +51,8 @@ mod limits {
     pub(super) const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
     /// The size of the pipe between the processes that download and unpack a layer, which lets them work concurrently.
     pub(super) const PIPE_BYTES: usize = 1 << 20;
-    /// The default minimums of a pool's health check, as free bytes and thousandths of free space and of free inodes.
-    /// They apply until the agent has seen a cleaning plan.
+    /// The free disk space that a pool is assumed to require until the agent has seen its cleaning plan. These are the
+    /// health check's defaults for free bytes, thousandths of free space and thousandths of free inodes.
     pub(super) const DEFAULT_MIN_FREE: [u64; 3] = [256 << 20, 20, 20];
 }
 
@@ -70,7 +70,8 @@ pub(crate) struct PullProgress {
 /// Pulls images for all of an agent's workers.
 pub(crate) struct ImagePuller {
     lookups: TagLookupCache,
-    /// Each pool's minimums of free disk space, in the form of [`limits::DEFAULT_MIN_FREE`].
+    /// The free disk space that each pool requires, by pool ID: free bytes, thousandths of free space and thousandths
+    /// of free inodes.
     min_free: Mutex<HashMap<String, [u64; 3]>>,
     /// A signal that wakes the background task that syncs new layers and deletes evicted ones.
     maintenance: Arc<Notify>,
@@ -112,8 +113,10 @@ impl ImagePuller {
         self.lookups.last_digest(name)
     }
 
-    /// Returns the image that this name and login referred to last, if the store still has its layers, and protects
-    /// them from eviction. No command may run in that image unless [`pull`](Self::pull) returns the same image.
+    /// Returns the image that was last pulled with this name and login, without contacting its registry, and protects
+    /// its layers from eviction. Returns `None` unless all of the layers are still on this host.
+    ///
+    /// No command may run in that image unless [`pull`](Self::pull) returns the same image.
     pub(crate) fn last_pulled(
         &self,
         lease: &LeasePaths,
@@ -211,9 +214,10 @@ impl PullSource {
         Self { registry: name.registry().to_owned(), repository: name.repository().to_owned(), login, key }
     }
 
-    /// Returns the configured Docker Hub mirror to try first for this image, or `None` if there is none or the image is
-    /// from another registry. The mirror's login is added later. All callers share that login, so it is not part of the
-    /// lookup's cache key.
+    /// Returns the configured Docker Hub mirror, as the first source to try for this image. Returns `None` if there is
+    /// no mirror or the image is not from Docker Hub.
+    ///
+    /// The mirror's login is added later. All callers share that login, so it is not part of the lookup's cache key.
     fn mirror(host: &Host, name: &ImageName) -> Option<Self> {
         let mirror = host.job_defaults().images.docker_hub_mirror.as_ref().filter(|_| name.registry() == DOCKER_HUB)?;
         let location = format!("{mirror}/{}", name.repository());
@@ -282,7 +286,8 @@ impl Drop for Pull<'_> {
 }
 
 impl Pull<'_> {
-    /// Looks up what an image's name refers to, for this pull's login.
+    /// Resolves an image name to the image's digest, layers and environment, using this pull's registry login. `key`
+    /// identifies the name and login in the cache of earlier lookups.
     async fn resolve(&mut self, key: LookupKey, name: &ImageName) -> Result<ResolvedImage, PullError> {
         let (resolved, outage) = self.puller.lookups.resolve(key, name, self).await?;
         if let Some(error) = outage {

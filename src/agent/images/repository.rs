@@ -68,8 +68,8 @@ impl Repository {
         Ok(self.fetched.insert(fetched).digest.clone())
     }
 
-    /// Reads the manifests and the configuration of the image for which the registry has reported this digest.
-    /// The result has the digest of the manifest that was really served.
+    /// Downloads the manifests and the configuration of the image with `reported_digest`. The result carries the digest
+    /// of the manifest that was actually served, which may differ from what the container registry reported.
     pub(super) async fn resolve(&mut self, reported_digest: String) -> Result<ResolvedImage, PullError> {
         let FetchedManifest { json, digest, .. } = self.fetch_top_manifest(&reported_digest).await?;
         let manifest = self.find_manifest_for_host(Manifest::parse(&json)?).await?;
@@ -98,7 +98,8 @@ impl Repository {
         Ok(manifest)
     }
 
-    /// Returns the manifest or index for which [`Self::current_digest`] has returned `digest`.
+    /// Fetches the image's top-level manifest, which is an index for a multi-platform image. `digest` must come from
+    /// [`Self::current_digest`].
     async fn fetch_top_manifest(&mut self, digest: &str) -> Result<FetchedManifest, PullError> {
         if let Some(fetched) = self.fetched.take().filter(|fetched| fetched.digest == digest) {
             return Ok(fetched);

@@ -83,9 +83,11 @@ fn short_hash(text: &str) -> String {
 }
 
 impl Layer {
-    /// Returns the directory for the layer that results from applying the blob `digest` to `parent`. The directory's
-    /// name also depends on the registry. Otherwise, another registry could give a job a private image's layer just by
-    /// listing its digest.
+    /// Computes the directory in `store` for the image layer that results from applying the blob `digest` on top of
+    /// `parent`.
+    ///
+    /// The directory's name also depends on the registry. Otherwise, another registry could give a job a private
+    /// image's layer just by listing its digest.
     pub(super) fn new(store: &Path, registry: &str, parent: Option<&Self>, digest: &str) -> Self {
         let parent = parent.and_then(|parent| parent.0.file_name()).unwrap_or_default().to_string_lossy();
         Self(store.join(short_hash(&format!("{registry} {parent} {digest}"))))
@@ -143,8 +145,8 @@ impl Layer {
         self.0.join(format!("from-{}", short_hash(repository)))
     }
 
-    /// Sets the layer aside for deletion unless a lease, template or child layer still uses it. Returns `true` if it
-    /// did.
+    /// Evicts this image layer by moving it into `worker`'s directory to be deleted in the background, and returns
+    /// `true`. Returns `false` if a lease, a root file system template or a child layer still uses it.
     fn evict(&self, worker: &WorkerPaths) -> io::Result<bool> {
         let Ok(used) = File::open(self.0.join(REFERENCE_COUNT_FILE)).map(LockedFile) else { return Ok(false) };
         if used.try_lock().is_err() || used.metadata()?.nlink() > 1 {
@@ -206,8 +208,9 @@ pub(crate) fn evict_oldest_layer(worker: &WorkerPaths) -> io::Result<Option<u64>
     Ok(None)
 }
 
-/// Evicts layers until the store is within its capacity, and removes what crashes and power cuts have left. Returns
-/// `true` if any layers were set aside for deletion in this worker's directory.
+/// Evicts unused image layers until the host's layers fit within their size limit, and removes what crashes and power
+/// cuts have left. Layers are moved into `worker`'s directory to be deleted in the background. Returns `true` if any
+/// were moved.
 pub(crate) fn trim_store(worker: &WorkerPaths) -> io::Result<bool> {
     let (layers, locked) = list_layers(worker.host());
     // Releasing a lock removes its file.

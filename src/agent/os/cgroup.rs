@@ -84,8 +84,10 @@ pub(crate) fn enable_controller(group: &Path, controller: &str) {
     let _ = fs::write(group.join("cgroup.subtree_control"), controller);
 }
 
-/// Enables a controller for the cgroups created in `groups`, first enabling it on the enclosing systemd unit if needed.
-/// That is only done if the unit's processes are in a subgroup, because systemd could not restart them otherwise.
+/// Tries to enable a controller (`+name`) for the cgroups that will be created in the directory `groups`.
+///
+/// If the agent runs in a subgroup of its systemd unit, the controller is first enabled on the unit's cgroup. Without
+/// such a subgroup, doing so would prevent systemd from restarting the unit's processes.
 pub(crate) fn enable_controller_below(groups: &Path, controller: &str) {
     let around = |base: &Path| {
         let own = own_cgroup()?;

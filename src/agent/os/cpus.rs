@@ -96,7 +96,8 @@ pub(crate) struct CpuLimit {
 }
 
 impl CpuLimit {
-    /// Confines the `job` child of a lease's cgroup, and this thread with everything that it starts from now on.
+    /// Restricts a job to these CPUs. Sets the calling thread's affinity, which its children inherit. If the host has
+    /// the `cpuset` controller, also restricts the cgroup named `job` below the `lease` cgroup.
     ///
     /// The affinity is set even with the controller, so that the helpers outside `job`, which copy the job's output and
     /// network traffic, stay off the CPUs of other workers.

@@ -30,8 +30,8 @@ pub(crate) struct MemoryLimit {
 }
 
 impl MemoryLimit {
-    /// Sets the limit on the `job` cgroup. With v1 it is set on a separate cgroup, which the process that starts the
-    /// job must join with [`Self::enter`].
+    /// Sets this memory limit on the `job` cgroup. With cgroup v1 it is set on a separate cgroup instead, which the
+    /// process that starts the job must join with [`Self::enter`].
     pub(crate) fn set(&self, job: Option<&Cgroup>) -> io::Result<()> {
         let bytes = self.bytes.to_string();
         let Some(group) = &self.v1 else {
@@ -54,8 +54,8 @@ impl MemoryLimit {
         Ok(())
     }
 
-    /// Repeats the limit of the `job` cgroup on its `child`, because runtimes such as the JVM only read the limit of
-    /// their own cgroup. `job` itself must have no processes. Does nothing with v1.
+    /// Sets the memory limit of the `job` cgroup on its `child` too, because runtimes such as the JVM only read the
+    /// limit of their own cgroup. `job` itself must have no processes. Does nothing with cgroup v1.
     pub(crate) fn repeat_in_child(&self, job: &Cgroup, child: &Cgroup) {
         if self.v1.is_none() {
             enable_memory_accounting(job.path());

@@ -85,8 +85,8 @@ pub fn stacks(found: &[Mount]) -> Stacks {
     stacks
 }
 
-/// Returns the mounts in `found` that were added on top of those that `given` counts for each mount point. `found` must
-/// be ordered newest first.
+/// Returns the unexpected mounts in `found`, which must be ordered newest first. `given` says how many mounts are
+/// expected at each mount point. Any newer ones that are stacked on top of those are unexpected.
 pub fn beyond(found: Vec<Mount>, given: &Stacks) -> Vec<Mount> {
     let mut surplus = stacks(&found);
     for (point, count) in &mut surplus {

@@ -31,7 +31,8 @@ mod limits {
     /// The maximum number of bytes to read of a process's environment, equal to the kernel's limit at exec. A limit is
     /// needed because a process can later point its environment at memory of any size.
     pub(super) const MAX_ENVIRONMENT_BYTES: u64 = 6 << 20;
-    /// The buffer size for a process's `stat` file, which also covers its `status` file up to the list of groups.
+    /// The size of the buffer for reading /proc/pid/stat. It is also large enough for the part of /proc/pid/status that
+    /// precedes the list of groups.
     pub(super) const PROC_FILE_BYTES: usize = 1024;
 }
 

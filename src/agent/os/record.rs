@@ -89,8 +89,8 @@ impl ReservedRecord {
         Ok(Self { file, slot, path: path.to_path_buf() })
     }
 
-    /// Writes the record into its preallocated file, and can be retried if it fails. If `synced` is set, the record
-    /// survives a power cut, either at its path or in the preallocated file.
+    /// Writes the record into its preallocated file, and renames that file to the record's path. Can be retried if it
+    /// fails. If `synced` is set, the contents survive a power cut, although the rename may not.
     pub(crate) fn fill<T: Serialize>(&mut self, record: &T, synced: bool) -> io::Result<()> {
         let mut bytes = serde_json::to_vec(record).map_err(io::Error::other)?;
         if bytes.len() < Self::PREALLOCATED_FILE_BYTES {

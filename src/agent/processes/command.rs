@@ -32,7 +32,7 @@ mod limits {
     /// the step's other observations.
     pub(super) const FAILURE_OUTPUT_BYTES: usize = 700;
     /// The maximum number of bytes of a successful command's output to include in a cleaning receipt. It is small
-    /// because the cluster stores a receipt whenever a worker is returned.
+    /// because the cluster stores a receipt after every lease.
     pub(super) const SUCCESS_OUTPUT_BYTES: usize = 200;
     /// The time allowed for killing the command's processes.
     pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -138,7 +138,8 @@ impl Backoff {
         control.pause(time)
     }
 
-    /// Sleeps once, waking early if all of these processes exit. Set `use_pidfd` if the kernel supports pidfds.
+    /// Waits until the next poll is due. If `use_pidfd` says that the kernel supports pidfds, the wait can end early
+    /// when all processes in `ids` have exited.
     pub(crate) fn wait_for(&mut self, ids: &[Id], use_pidfd: bool, control: &StepControl) -> Result<(), StepError> {
         if !use_pidfd || ids.is_empty() || self.early_wakeups >= limits::MAX_EARLY_WAKEUPS {
             return self.wait(control);

@@ -87,7 +87,8 @@ impl StepEvidence {
     }
 }
 
-/// Joins a `summary` and the lines of a command's `output`. If they exceed the size limit, the summary is cut.
+/// Builds the report text of a cleaning step or probe: the `summary` line followed by its command's `output`. The
+/// summary is truncated if the text would exceed `MAX_EVIDENCE_BYTES`.
 pub(crate) fn with_output(summary: &str, output: &str) -> String {
     let output = if output.is_empty() { String::new() } else { format!("\n{output}") };
     let room = MAX_EVIDENCE_BYTES.saturating_sub(output.len());

@@ -11,8 +11,8 @@ use super::evidence::StepEvidence;
 use crate::host::WorkerPaths;
 use crate::os::{listing, process};
 
-/// Lists the processes that use `directories` in the `evidence`, and logs them. Call it after the job's own processes
-/// have ended.
+/// Finds processes that the agent did not start but that use `directories`. Logs a warning, and adds them to
+/// `evidence`, the cleaning step's report. Call this after the job's own processes have ended.
 ///
 /// Open files are inspected only for processes that started at or after `since`, in clock ticks, because inspecting
 /// those of all processes would take longer than the rest of the cleaning run.

@@ -44,15 +44,15 @@ use crate::sandbox::root::ROOT_DIRECTORY;
 use crate::supervisor;
 use crate::supervisor::{SupervisorRecord, executions, finished};
 
-/// The processes known not to have a worker's marker environment variable, keyed by the prefix of that worker's
-/// markers. Later scans need not read their environments again.
+/// A cache of the processes that are known not to belong to a worker's jobs, so that later scans need not read their
+/// environments again. The key is the prefix of the environment entry that identifies that worker's processes.
 static UNRELATED_PROCESSES: Mutex<BTreeMap<Vec<u8>, UnrelatedProcesses>> = Mutex::new(BTreeMap::new());
 
 /// The processes that a complete scan showed not to have the environment variable that marks a worker's jobs.
 #[derive(Debug, Clone, Default)]
 struct UnrelatedProcesses {
-    /// The time before which no process of the worker's jobs started: older processes lack the environment variable
-    /// that marks those jobs.
+    /// A process start time, in clock ticks since boot. Processes that started earlier do not belong to the worker's
+    /// jobs, except possibly those in `unread`.
     before: u64,
     /// The older processes whose environments could not be read, and which must therefore be checked again.
     unread: HashSet<Id>,
@@ -76,8 +76,8 @@ pub(crate) struct ProcessScan {
     pub(crate) supervisors: Vec<Id>,
     /// Processes that predate the lease but have their working directory in it.
     pub(crate) bystanders: Vec<Process>,
-    /// Descriptions of killed supervisors whose orphans were adopted by a process other than the agent. Their jobs
-    /// could only be identified by ancestry, so some processes may remain.
+    /// Descriptions of the killed supervisor processes whose jobs may have undetected survivors. Those jobs' processes
+    /// could only be recognized by ancestry, which was lost when a process other than the agent adopted them.
     pub(crate) unknown_orphans: Vec<String>,
     /// The number of processes whose environment or files could not be read.
     pub(crate) unreadable: u64,
@@ -87,8 +87,8 @@ pub(crate) struct ProcessScan {
     /// The dedicated user that all jobs of the searched leases ran as, if any. A scan made after killing all of this
     /// user's processes is conclusive.
     pub(crate) user: Option<u32>,
-    /// The start time of the newest process. This is only set if the listing was complete and no process was marked as
-    /// belonging to another of the worker's leases.
+    /// The start time of the newest process on the host. It is `None` if the scan may have missed a process, or if it
+    /// saw one from a lease of this worker that was not being searched.
     newest: Option<u64>,
     /// The processes whose environments could not be checked for the variable that marks a job's processes.
     unread: HashSet<Id>,
@@ -135,8 +135,8 @@ impl ProcessSearchScope {
         ProcessSearch::new(self)?.scan_by_all_methods(true)
     }
 
-    /// Scans again to confirm that the leases have no process left. If the worker's jobs have a dedicated user, any
-    /// missed process would have that user, so asking the kernel about it is enough.
+    /// Repeats a process scan that found nothing, to confirm that the selected leases have no process left. As a
+    /// shortcut, returns an empty result if the kernel says that the worker's dedicated user has no processes.
     pub(crate) fn confirm_empty_scan(&self) -> io::Result<ProcessScan> {
         match self.roots.uid() {
             Some(uid) if process::is_unused_user(uid) => Ok(ProcessScan { sure: true, ..ProcessScan::default() }),
@@ -144,15 +144,16 @@ impl ProcessSearchScope {
         }
     }
 
-    /// Like [`Self::scan_by_all_methods`], for use after all processes of [`ProcessScan::user`] have been killed.
+    /// Finds the leases' remaining processes, like [`Self::scan_by_all_methods`]. Call this after killing all processes
+    /// of the jobs' dedicated user, [`ProcessScan::user`]. If there is such a user, the result counts as conclusive.
     pub(crate) fn scan_all_after_user_kill(&self) -> io::Result<ProcessScan> {
         let mut found = ProcessSearch::new(self)?.scan_by_all_methods(false)?;
         found.sure |= found.user.is_some();
         Ok(found)
     }
 
-    /// Remembers, after a scan proved that the leases have no process left, that the scanned processes need not be
-    /// checked for the worker's marker environment variable again.
+    /// Caches the fact that the host's current processes do not belong to this worker, so that later scans need not
+    /// read their environments. Does nothing unless `found` proves that the worker's leases have no process left.
     pub(super) fn remember_unrelated_processes(&self, found: &ProcessScan) {
         if let (0, true, Some(newest)) = (*self.tokens.start(), found.proves_no_processes_left(), found.newest) {
             UNRELATED_PROCESSES.lock().insert(
@@ -162,13 +163,14 @@ impl ProcessSearchScope {
         }
     }
 
-    /// Returns the start time of the newest process at the worker's last complete scan, or zero if there was none.
+    /// Returns approximately when a scan last proved that the worker's jobs had no process left, or zero if none has.
+    /// The value is the start time of the host's newest process at that scan, in clock ticks since boot.
     pub(crate) fn last_complete_scan(&self) -> u64 {
         UNRELATED_PROCESSES.lock().get(&self.roots.process_marker_prefix()).map_or(0, |unrelated| unrelated.before)
     }
 
-    /// Lists all processes, returning only IDs for those known not to belong to these leases. While any process has the
-    /// worker's user, every process is read in full.
+    /// Lists the host's processes. To save time, those known not to belong to the selected leases are listed by ID
+    /// only. That shortcut is not taken while any process runs as the worker's dedicated user.
     fn list_processes(&self, records: &[SupervisorRecord]) -> io::Result<Listing> {
         if self.roots.uid().is_some_and(|uid| !process::is_unused_user(uid)) {
             return process::all();
@@ -241,7 +243,8 @@ impl<'a> ProcessSearch<'a> {
         Ok(Self::from_listing(scope, records, Listing { processes, older: Vec::new(), settled: true }, &ancestors))
     }
 
-    /// Prepares a scan of `listing`. `ancestors` holds this process and its ancestors.
+    /// Prepares to search `listing` for the processes of the leases in `scope`. `records` describes those leases'
+    /// supervisor processes, and `ancestors` holds this process and its ancestors.
     fn from_listing(
         scope: &'a ProcessSearchScope,
         records: Vec<SupervisorRecord>,
@@ -287,8 +290,9 @@ impl<'a> ProcessSearch<'a> {
         self.seen.extend(self.found.supervisors.iter().copied());
     }
 
-    /// Adds the processes in the leases' cgroups to the matches. If `spare_root_daemons` is set, this skips the cgroups
-    /// of fresh root file systems, whose network and daemons must keep serving the job until it ends.
+    /// Adds the processes in the leases' cgroups to the search results. If `spare_root_daemons` is set, this skips the
+    /// cgroups of jobs that have a fresh root file system, whose network and daemons must keep running until the job
+    /// ends.
     fn add_matches_by_cgroup(&mut self, spare_root_daemons: bool) -> io::Result<()> {
         let mut groups = Vec::new();
         for group in self.scope.groups()? {
@@ -330,8 +334,8 @@ impl<'a> ProcessSearch<'a> {
         }
     }
 
-    /// Adds the orphans of killed supervisor processes to the matches. They are now this agent's children, provided
-    /// that this agent started the supervisor.
+    /// Adds to the search results the job processes that were orphaned when their supervisor process was killed. This
+    /// only finds them if this agent process started the supervisor, and has therefore adopted them.
     fn add_adopted_orphans(&mut self) {
         let roots = &self.scope.roots;
         let me = process::own().ok();
@@ -364,8 +368,8 @@ impl<'a> ProcessSearch<'a> {
         }
     }
 
-    /// Adds the descendants of the processes found so far. This covers the children of a supervisor that has no record
-    /// and was only found by its marker environment variable.
+    /// Adds the descendants of all processes found so far to the search results. This catches the children of a
+    /// supervisor process that has no record on disk and was only recognized by its environment.
     fn add_descendants_of_matches(&mut self) {
         let roots: Vec<Id> = self.found.processes.iter().map(|(process, _)| process.id).collect();
         let descendants = process::descendants(&self.all, &roots);
@@ -431,8 +435,8 @@ impl<'a> ProcessSearch<'a> {
         }
     }
 
-    /// Adds the processes of the worker's dedicated user. The user does not say which lease a process is from, so this
-    /// only applies if the search covers all of the worker's leases.
+    /// Adds all processes of the worker's dedicated user to the search results. `users` holds each process's user IDs.
+    /// Does nothing unless the search covers all of the worker's leases, because they share that user.
     fn add_matches_by_user(&mut self, users: &HashMap<Id, Vec<u32>>) -> io::Result<()> {
         let Some(uid) = self.scope.roots.uid() else { return Ok(()) };
         let tokens = &self.scope.tokens;
@@ -448,8 +452,11 @@ impl<'a> ProcessSearch<'a> {
         Ok(())
     }
 
-    /// Adds processes that are newer than a lease and use its directories. Older processes are not leftovers, and their
-    /// open files are not inspected, because on a busy host that would take longer than the rest of the cleaning run.
+    /// Adds to the search results the processes that use a lease's directories and started after its first command. If
+    /// `list_bystanders` is set, older processes whose working directory is there are listed separately.
+    ///
+    /// Older processes are not leftovers. Their open files are not inspected, because on a busy host that would take
+    /// longer than the rest of the cleaning run.
     fn add_matches_by_open_paths(&mut self, list_bystanders: bool) {
         let mut records = std::mem::take(&mut self.records);
         // A lease's age is that of its first execution.

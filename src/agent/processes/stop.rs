@@ -45,7 +45,8 @@ pub(super) mod limits {
     /// The time allowed for a supervisor process to record a job's exit once its processes are gone, which takes one
     /// sync.
     pub(super) const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_millis(1500);
-    /// The time for which a supervisor may keep the lease's directory locked while it claims a job.
+    /// How long to wait for the lock on a lease's directory. A new supervisor process holds that lock while it takes
+    /// responsibility for a job.
     pub(super) const LEASE_LOCK_TIMEOUT: Duration = Duration::from_millis(1500);
     /// The time allowed for stopping a lease, in addition to the grace period.
     pub(super) const TIMEOUT_AFTER_GRACE: Duration = Duration::from_secs(10);
@@ -63,8 +64,8 @@ pub(super) mod limits {
 /// The file in a lease's directory that lists the processes that have received SIGTERM and handle it.
 const TERMINATING_FILE: &str = "terminating.json";
 
-/// Returns `grace`, or a shorter period if no time would remain for SIGKILL. Pools of earlier releases can have
-/// timeouts that are shorter than their grace period.
+/// Returns how long to wait between SIGTERM and SIGKILL. This is `grace`, shortened if too little of `time_left` would
+/// remain for SIGKILL. Pools of earlier releases can have timeouts that are shorter than their grace period.
 pub(crate) fn grace_within(grace: Duration, time_left: Duration) -> Duration {
     let has_time_to_kill = grace + limits::MIN_KILL_TIME <= time_left;
     if has_time_to_kill { grace } else { grace.min(time_left - (time_left / 4).min(limits::KILL_RESERVE)) }
@@ -108,9 +109,9 @@ pub(crate) async fn stop_lease(lease: &LeasePaths, grace: Duration, cancel: &Can
     }
 }
 
-/// Ends a job's processes with the same signals as [`stop`], but leaves the lease open and its fresh root file system
-/// running, so that one more command can be started there. It does not verify that the processes are gone, so `stop`
-/// must still follow.
+/// Ends a job's processes with SIGTERM, and with SIGKILL after `grace`. The lease and its fresh root file system stay
+/// usable, so that one more command can run there. This does not verify that the processes are gone, so [`stop`] must
+/// still follow.
 ///
 /// Returns early once `has_next_command` is `true`. That is checked between each scan and its signals, so the next
 /// command is never signaled.
@@ -208,9 +209,10 @@ impl<'a> JobTermination<'a> {
         Ok(())
     }
 
-    /// Sends SIGTERM and SIGCONT to each process that has not had them yet, unless a process of the job is already
-    /// handling SIGTERM and may be running cleanup commands. Before that, a new process can only be one that was forked
-    /// just before its parent was terminated.
+    /// Sends SIGTERM and SIGCONT to each scanned process that has not received them yet.
+    ///
+    /// Does nothing once a process of the job is handling SIGTERM, because new processes may be its cleanup commands.
+    /// Before that, a new process can only be one that was forked just before its parent was terminated.
     fn terminate_each(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
         if self.is_tearing_down {
             return Ok(());
@@ -279,8 +281,9 @@ impl<'a> JobTermination<'a> {
         Ok(())
     }
 
-    /// Holds the mount namespaces and network interfaces of the leases' fresh roots open, so that they outlive their
-    /// processes. Kills roots that are still being created, because a supervisor may be waiting for them.
+    /// Opens the mount namespaces and network interfaces of the leases' fresh root file systems, so that the kernel
+    /// does not tear them down while their processes exit. Also kills any process that is still creating such a file
+    /// system, because a job's supervisor may be waiting for it.
     fn hold_fresh_root_resources(&self) -> io::Result<HeldRootResources> {
         let mut held = HeldRootResources(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
@@ -443,8 +446,8 @@ pub(crate) fn kill(
     Ok(())
 }
 
-/// Writes the marker that says that a supervisor had no descendants left. The agent does this on behalf of a supervisor
-/// that it is about to kill.
+/// Writes the marker file which shows that a supervisor process had no descendants left. The agent does this on behalf
+/// of a supervisor that it is about to kill.
 pub(super) fn record_supervisor_finished(scope: &ProcessSearchScope, supervisor: Id) {
     for execution in scope.executions().unwrap_or_default() {
         if matches!(supervisor::supervisor_record(&execution), Ok(Some(record)) if record.supervisor == supervisor) {

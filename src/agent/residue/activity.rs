@@ -101,13 +101,14 @@ impl HostActivity {
         self.units.iter().filter(is_candidate).map(|(name, _)| name)
     }
 
-    /// Returns the systemd units other than the job that may have started this container or unit: login sessions that
-    /// ran anything, and services that started on their own.
+    /// Returns the systemd units that may have started the container or unit `requested`, if the job did not. These are
+    /// the login sessions that were active during the job, and the services that started independently of it.
     pub(super) fn units_that_may_have_started(&self, requested: &str) -> Vec<String> {
         self.units_that_may_have_started_in(Path::new("/"), requested)
     }
 
-    /// Like [`Self::units_that_may_have_started`], for a host whose root directory is `root`.
+    /// Returns the login sessions and services that may have started the container or unit `requested`, like
+    /// [`Self::units_that_may_have_started`]. The host's files are read below `root`.
     fn units_that_may_have_started_in(&self, root: &Path, requested: &str) -> Vec<String> {
         let is_suspect = |(name, unit): &(&String, &RunningUnit)| match unit.kind {
             UnitKind::Session => self.was_active(name, unit),
@@ -147,7 +148,8 @@ impl HostActivity {
         self.before.as_ref().is_some_and(|before| self.ended.has_grown_since(before.ended))
     }
 
-    /// Returns `true` if this process is in a systemd unit that was idle during the job, or that only acts on request.
+    /// Returns `true` if this process is in a systemd unit that was idle during the job. Services that only act on
+    /// other programs' requests, such as systemd's own, always count as idle.
     pub(super) fn was_idle(&self, pid: Pid) -> bool {
         let unit = unit_containing_process(pid, &self.units).and_then(|name| self.units.get_key_value(&name));
         unit.is_some_and(|(name, unit)| acts_only_on_request(name) || !self.was_active(name, unit))
@@ -172,7 +174,9 @@ impl HostActivity {
             && unit_files::is_installed_since(root, service, before.at)
     }
 
-    /// Returns `true` if this newly started service only started because a job requested the unit `requested`.
+    /// Returns `true` if the service `name`, which started during a job, appears to have acted only on that job's
+    /// behalf. It then does not count as an independent cause of the new container or unit `requested`. `root` is the
+    /// host's root directory.
     fn started_for_job(&self, root: &Path, name: &str, requested: &str) -> bool {
         let Some(before) = &self.before else { return false };
         acts_only_on_request(name)
@@ -193,8 +197,8 @@ fn record_path(worker_paths: &WorkerPaths) -> PathBuf {
 
 #[cfg(test)]
 impl HostActivity {
-    /// Returns the activity of a host that has been idle since a job started, except that a service exited if `ended`
-    /// is set.
+    /// Creates a test value for a host that has been idle since a job started. If `ended` is set, one service has
+    /// exited in that time.
     pub(super) fn for_test(ended: bool) -> Self {
         let before = UnitCpuTimes {
             boot_id: String::new(),

@@ -64,9 +64,9 @@ pub(crate) fn attribute_changes(
     attribute_with_activity(worker_paths, found, baseline_of, activity, has_programs)
 }
 
-/// Decides who made each change like [`attribute_changes`], with the host's `activity` supplied by the caller.
-/// `has_programs` says whether other programs that may leave temporary files are running. Both are only called when
-/// needed.
+/// Separates the changes that this worker's jobs made to the host from those that someone else may have made. Unlike
+/// [`attribute_changes`], it learns about the host through two callbacks, which are called lazily. `activity` returns
+/// what else ran during the job, and `has_programs` says whether other programs may have left temporary files.
 fn attribute_with_activity(
     worker_paths: &WorkerPaths,
     found: Vec<SnapshotDifference>,

@@ -116,8 +116,8 @@ const COMPARED_DIRECTORIES: [&str; 4] = ["", "leases", "aside", "tmp"];
 const WORKER_OWNED_DIRECTORIES: [&str; 5] = ["", "leases", "aside", "tmp", "kept"];
 
 impl Baseline {
-    /// Takes a snapshot of the worker, covering the leases and cleaning runs whose fencing token is at most
-    /// `run_token`.
+    /// Takes a snapshot of the worker's processes, mounts and files, including the pool's extra `directories`. It omits
+    /// the processes of leases that are newer than the cleaning run with the fencing token `run_token`.
     pub fn take(
         worker_paths: &WorkerPaths,
         run_token: u64,
@@ -159,8 +159,8 @@ impl Baseline {
         })
     }
 
-    /// Returns the items in this snapshot that are not in `before`, for the kinds of leftovers that the cleaning plan
-    /// removes.
+    /// Returns the leftovers: the processes, mounts and files that are in this snapshot but not in `before`. Only the
+    /// kinds that the cleaning plan removes, according to `coverage`, are compared.
     pub fn beyond(&self, before: &Self, coverage: PlanCoverage) -> Residue {
         let mut residue = Residue::default();
         if coverage.processes {
@@ -275,8 +275,9 @@ fn own_directory(worker_paths: &WorkerPaths, part: &str) -> PathBuf {
     if part.is_empty() { worker_paths.folder() } else { worker_paths.folder().join(part) }
 }
 
-/// Returns the operator's mounts at or below the pool's extra directories. These are the ones that existed before the
-/// last job, plus all mounts in directories that no job of this worker has been given yet.
+/// Returns the mounts at or below the pool's extra `directories` that cleaning must keep, because the host's operator
+/// made them. These are the ones that existed before the last job. In a directory that no job of this worker has had
+/// access to, all mounts are kept.
 pub(crate) fn operator_mounts(worker_paths: &WorkerPaths, directories: &[PathBuf]) -> io::Result<Stacks> {
     let before =
         record::read::<Baseline>(&worker_paths.folder().join("baseline.json"))?.unwrap_or_else(pristine_baseline);
@@ -297,8 +298,8 @@ pub(crate) fn stored_host_snapshot(worker_paths: &WorkerPaths) -> io::Result<Opt
     Ok(record::read::<Baseline>(&worker_paths.folder().join("baseline.json"))?.and_then(|stored| stored.around))
 }
 
-/// Compares the `scope` parts of the host with the worker's recorded clean state. Returns the differences, divided by
-/// who may have caused them, and the new snapshot.
+/// Takes a snapshot of the parts of the host that `scope` selects, and compares it with the one from when the worker
+/// was clean. Returns the differences, grouped by who may have caused them, and the new snapshot.
 pub(crate) fn host_differences(
     worker_paths: &WorkerPaths,
     scope: &SnapshotScope,

@@ -92,8 +92,8 @@ pub(super) fn job_could_have_started_unit(worker_paths: &WorkerPaths, unit: &str
     }
 }
 
-/// Returns `true` if this service only started the container on request, which we infer from the container being
-/// created after `since`. The service may have restarted an older container on its own.
+/// Returns `true` if `service` is the daemon that runs `container`, and the container was created at or after `since`.
+/// A client must then have requested it, whereas the daemon may restart an older container on its own.
 pub(super) fn started_container_on_request(root: &Path, service: &str, container: &str, since: SystemTime) -> bool {
     let Some(daemon) = daemon_for_unit(container).filter(|daemon| daemon.services.contains(&last_component(service)))
     else {
@@ -126,7 +126,8 @@ fn last_component(unit: &str) -> &str {
 }
 
 impl ContainerDaemon {
-    /// Returns `true` if the daemon accepts requests from a user with these groups and this access to sockets.
+    /// Returns `true` if a user can send requests to this daemon. `groups` returns the user's group IDs, and
+    /// `may_write` says whether the user can write to a socket. `root` is the host's root directory.
     fn accepts_requests(&self, root: &Path, groups: impl Fn() -> Vec<u32>, may_write: impl Fn(&Path) -> bool) -> bool {
         let mut sockets = self.sockets.iter().map(|socket| root.join(socket));
         match self.authorized_group {

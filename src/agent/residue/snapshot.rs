@@ -154,7 +154,8 @@ impl SnapshotDifference {
 }
 
 impl HostSnapshot {
-    /// Takes a snapshot of the `scope` parts of the host that this worker's jobs could reach.
+    /// Takes a snapshot of the parts of the host that `scope` selects. Parts that the worker's jobs could not modify,
+    /// according to `job_access`, are skipped.
     pub(crate) fn capture(
         worker_paths: &WorkerPaths,
         scope: &SnapshotScope,
@@ -279,8 +280,9 @@ impl HostSnapshot {
         self.subjects.get(&difference.subject).is_some_and(|items| items.contains_key(&difference.thing))
     }
 
-    /// Applies the reported differences to this snapshot if they still hold in `now`. A difference that has since been
-    /// fixed is skipped, so that the fix is not reported as a change.
+    /// Updates this snapshot of the clean host with the `reported` differences, so that they are not reported again.
+    /// Differences that no longer appear in the current snapshot `now` are skipped, so that their repair does not count
+    /// as a change.
     pub(crate) fn accept(&mut self, reported: Vec<SnapshotDifference>, now: &Self) {
         for difference in reported {
             match difference
@@ -302,14 +304,14 @@ impl HostSnapshot {
         self.room = self.room.or(before.and_then(|before| before.room));
     }
 
-    /// Replaces this snapshot's items with those of `newer`, keeping its disk usage and its summaries of the paths that
-    /// jobs must not change.
+    /// Replaces this snapshot's lists of sockets, timers and other items with those of `newer`. The disk usage and the
+    /// summaries of the paths that jobs must not change are left as they are.
     pub(crate) fn update_items(&mut self, newer: Self) {
         self.subjects = newer.subjects;
     }
 
-    /// Returns the differences from `before`. Set `own_user` if the worker has a dedicated user, whose items all count
-    /// as new.
+    /// Returns what has changed on the host between the snapshot `before` and this one. Set `own_user` if the worker
+    /// has a dedicated user. Everything that this user owns then counts as new, even if it is in `before`.
     pub(crate) fn differences_from(
         &self,
         before: Option<&Self>,

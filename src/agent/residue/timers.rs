@@ -63,8 +63,8 @@ fn is_pending_at_job(name: &[u8]) -> bool {
     name != b".SEQ" && !name.starts_with(b"=")
 }
 
-/// Returns `true` if a timer may have disappeared just because it fired, as due at jobs and transient timers do. This
-/// also covers anacron's timestamps, which host snapshots saved by release 0.1.0 include.
+/// Returns `true` if a scheduled task may have disappeared simply because it ran, as `at` jobs and transient systemd
+/// timers do. Also returns `true` for anacron's timestamp files, which release 0.1.0 recorded as scheduled tasks.
 pub(super) fn may_have_fired(timer_description: &str) -> bool {
     ["/run/", "/var/spool/anacron/"].iter().any(|location| timer_description.starts_with(location))
         || has_fired(timer_description, SystemTime::now())

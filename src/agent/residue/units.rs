@@ -81,8 +81,8 @@ impl UnitPaths {
         Ok(mount.map(|mount| Self { groups: mount.point, run: PathBuf::from("/run"), own, uid }))
     }
 
-    /// Returns the CPU time of systemd units that have exited. For root this covers all services and user programs, and
-    /// otherwise only this user's.
+    /// Returns the CPU time used by systemd units that have exited. If the agent runs as root, this covers all services
+    /// and user programs. Otherwise it covers only those of the agent's user.
     pub(super) fn exited_cpu_time(&self) -> ExitedUnitsCpuTime {
         let slices = match self.uid {
             0 => vec!["system.slice".to_owned(), "user.slice".to_owned()],

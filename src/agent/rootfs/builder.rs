@@ -71,8 +71,8 @@ pub(super) fn template_builder_paths(host: &Arc<Host>, pool: &str) -> io::Result
 }
 
 impl TemplateBuilder {
-    /// Pulls the pool's `root.image`, with the host's login. The layers are protected from eviction until
-    /// [`Self::clear`] is called.
+    /// Pulls the container image in the pool's `root.image` setting, with the login from the agent's
+    /// `registry_auth_file`. The layers are protected from eviction until [`Self::clear`] is called.
     pub(super) async fn pull_image(
         &self,
         name: &ImageName,
@@ -265,8 +265,8 @@ impl TemplateBuilder {
         }
     }
 
-    /// Removes what earlier template builds left, and returns the paths for the next build or test, which runs like a
-    /// job under a new lease.
+    /// Removes what earlier template builds left, and returns the paths for the next build or test of a template. Those
+    /// run like jobs, so each gets a made-up lease that exists only on this host.
     async fn new_build_lease(&self) -> Result<LeasePaths, StepError> {
         self.clear().await?;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -54,7 +54,8 @@ mod limits {
     /// How long a cleaning run waits for the pool's root file system template after its settings have changed. Most
     /// changes need no new template and finish within this time.
     pub(super) const SETTINGS_CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
-    /// The delay between attempts to lock the templates that are built from the same settings.
+    /// The delay between attempts to take the lock for building a root file system template. Templates with the same
+    /// settings share one lock.
     pub(super) const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
     /// The age after which a worker reports the status of its root file system template again. This is half the time
     /// for which the registry keeps a cleaning receipt.
@@ -98,15 +99,16 @@ struct TemplateStatus {
     current: Option<Arc<CurrentTemplate>>,
     /// Whether a template is being built because the current one does not match the pool's settings or source.
     is_building: bool,
-    /// Whether the first check of the template since the agent restarted is still running. Until it ends or finds a
-    /// change, the template status that workers reported earlier is assumed to be correct.
+    /// Whether the agent has restarted and is still checking if the pool's root file system template is up to date. The
+    /// status that workers reported before the restart is trusted until this check ends or finds a change.
     is_resuming: bool,
     /// The error from the last attempt to refresh the template, if it failed.
     failure: Option<String>,
     /// The error from the last attempt to ask the container registry whether the pool's image tag refers to a new
     /// image, if that attempt failed.
     failed_check: Option<String>,
-    /// A cheap indicator of changes in the template's source, taken at the start of the last refresh.
+    /// A cheaply computed value that usually changes when the template's source files do. It was taken at the start of
+    /// the last check of whether the template is up to date.
     source_change_indicator: String,
     /// The limitations of fresh root file systems on this host, as of the start of the template's last refresh.
     host_limits: String,
@@ -127,8 +129,9 @@ impl TemplateManager {
         Arc::new(Self { host, images, pools: Mutex::default(), waiting: Arc::default(), deletion_trigger, tasks, stop })
     }
 
-    /// Continues to maintain the templates that an earlier agent process left for the pools of these workers, with the
-    /// settings that they were built with. Free workers would otherwise not learn of a change until their next job.
+    /// Restarts the background tasks that keep the root file system templates of these workers' pools up to date, after
+    /// an agent restart. They use the settings that were saved with each template. Without this, idle workers would not
+    /// notice an outdated template until their next job.
     pub(crate) fn resume(self: &Arc<Self>, workers: impl Iterator<Item = String>) {
         // Open all workers first, because each task releases the templates of the pools that seem to have none.
         let workers: Vec<WorkerPaths> = workers.filter_map(|worker| self.host.roots(&worker).ok()).collect();
@@ -300,7 +303,8 @@ impl TemplateManager {
         Ok(Ok(description))
     }
 
-    /// Records the template status that a worker's cleaning receipt is about to report.
+    /// Remembers the `description` of the pool's root file system template that a worker is about to report in its
+    /// cleaning receipt, so that the agent can tell when that report becomes outdated.
     fn note_reported(&self, worker_paths: &WorkerPaths, description: &str) {
         let report = (description.to_owned(), Instant::now());
         let worker = worker_paths.worker().to_owned();
@@ -326,8 +330,8 @@ impl TemplateManager {
         lease::build_root_spec(worker_paths, &current)
     }
 
-    /// Returns the root file system template for a job in this pool. `settings` come from the job's lease, and are used
-    /// to start the background task that maintains the template if the pool has none yet.
+    /// Returns the root file system template for a job in this pool. If no background task maintains the pool's
+    /// template yet, starts one with `settings`, which come from the job's lease.
     fn current_template(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<CurrentTemplate>> {
         self.apply_settings(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
@@ -337,8 +341,8 @@ impl TemplateManager {
         })
     }
 
-    /// Returns the workers whose last cleaning receipt no longer describes their pool's root file system template, or
-    /// whose root for the next job is broken, so that they can be checked again.
+    /// Returns the workers that need a new health check because of their root file systems. Either the template status
+    /// in the worker's last cleaning receipt is out of date, or the root that was prepared for its next job is broken.
     pub(crate) fn outdated(&self) -> Vec<String> {
         let mut outdated = self.waiting.broken();
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
@@ -392,8 +396,8 @@ impl TemplateManager {
         status.send_modify(|status| (status.is_building, status.is_resuming, status.failure) = (false, false, failure));
     }
 
-    /// Releases the templates of the pool `pool_without_template` and of pools with no worker on this host, then
-    /// triggers deletion of unused templates.
+    /// Releases the root file system templates that pools no longer need, and wakes the task that deletes unused ones.
+    /// This applies to every pool with no worker on this host, and to `pool_without_template` if it is given.
     async fn release_unused_templates(&self, pool_without_template: Option<&str>) {
         let host = Arc::clone(&self.host);
         let pool_without_template = pool_without_template.map(str::to_owned);
@@ -454,8 +458,10 @@ fn as_one_line(error: &impl ToString) -> String {
     error.to_string().split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Pulls the image that the pool's `root.image` now refers to. Returns `None` if the pool has no image. While the
-/// registry is down, this returns the image of the `newest` template, unless the tag is known to have moved.
+/// Pulls the container image that the pool's `root.image` setting now refers to. Returns `None` if that is unset.
+///
+/// If the container registry is down, this falls back to the image of the `newest` template, unless the tag is known to
+/// refer to another image by now.
 async fn current_image(
     builder: &TemplateBuilder,
     settings: &RootSettings,
@@ -498,7 +504,8 @@ async fn current_image(
     Ok(Some(image))
 }
 
-/// Ensures that the current template matches these settings and the source's present contents, rebuilding it if needed.
+/// Rebuilds the pool's root file system template if it no longer matches `settings`, or if the files or the image from
+/// which it was built have changed.
 async fn rebuild_if_outdated(
     builder: &TemplateBuilder,
     settings: &RootSettings,

@@ -168,8 +168,9 @@ pub(super) fn existing_extra_directories(worker_paths: &WorkerPaths, folders: &[
     Ok(directories.into_iter().filter(|directory| directory.is_dir()).collect())
 }
 
-/// Assigns a fresh root file system to a lease, although it may not be ready yet. Safe to retry after a failure or
-/// crash, until the lease's first command starts.
+/// Gives a lease a fresh root file system that matches `spec`. Reuses one that was prepared in advance, or else starts
+/// to create one, and does not wait for it to be ready. Safe to retry after a failure or crash, until the lease's first
+/// command starts.
 pub(crate) fn assign_root(
     lease: &LeasePaths,
     spec: RootSpec,

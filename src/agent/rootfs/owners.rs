@@ -12,12 +12,14 @@ use std::path::Path;
 use crate::processes::{StepControl, StepError};
 use crate::sandbox::root::MAPPED_UID_COUNT;
 
-/// Returns the user or group ID that a file with this ID gets in a template.
+/// Maps a file's user or group ID to the one that it gets in a root file system template. IDs that are too high to
+/// exist in a job's user namespace become 0, and others are unchanged.
 pub(super) fn id_in_template(id: u32) -> u32 {
     if id < MAPPED_UID_COUNT { id } else { 0 }
 }
 
-/// Applies [`id_in_template`] to an unpacked archive or image, which nothing else may be changing.
+/// Changes file owners and groups to root where their IDs are too high to exist in a job's user namespace. `top` is the
+/// directory of an unpacked archive or image, which nothing else may be changing.
 pub(super) fn replace_unmapped_owners(top: &Path, control: &StepControl) -> Result<(), StepError> {
     let mut pending = vec![top.to_owned()];
     while let Some(path) = pending.pop() {

@@ -94,7 +94,9 @@ pub(crate) fn ready_root(lease: &LeasePaths) -> Option<RootSpec> {
     process::boot_id().is_ok_and(|now| now == ready.boot_id).then_some(ready.spec)
 }
 
-/// Removes the placeholder file at the path of the job's home directory, so that the lease's first command can start.
+/// Lets a lease's first command start, by removing the placeholder file that occupies the path of the job's home
+/// directory.
+///
 /// The file keeps an agent of an earlier release from running that command outside the requested root file system.
 pub(crate) fn unblock_first_command(lease: &LeasePaths) {
     // This fails on a retry, when it is already the job's directory.
@@ -103,7 +105,7 @@ pub(crate) fn unblock_first_command(lease: &LeasePaths) {
 
 impl TemplateManager {
     /// Creates the root file system that a lease's holder has requested, first pulling its container image if it has
-    /// one. `settings` and `folders` come from the lease.
+    /// one. `settings` and `folders` are the pool's root settings and extra directories, as stated in the lease.
     pub(crate) async fn prepare_requested_root(
         self: &Arc<Self>,
         lease: &LeasePaths,

@@ -81,8 +81,8 @@ pub(super) struct SourceTree {
 /// The results of walking the directory tree from which a template is built.
 #[derive(Debug, Default)]
 pub(super) struct SourceWalkResult {
-    /// A hash that changes with anything that a job would notice. For a host it only covers /etc, /usr and the top of
-    /// /opt, where services do not write.
+    /// A hash of the source tree, which detects changes that a job would notice. If the source is the host's own
+    /// system, it only covers places where services do not write: /etc, /usr and the top level of /opt.
     pub(super) fingerprint: u64,
     /// The host paths that were excluded because they are not world-readable.
     pub(super) closed: Vec<PathBuf>,
@@ -361,8 +361,8 @@ fn write_account_files(snapshot: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes files from an existing snapshot that the host has since restricted. Jobs keep using that snapshot until a
-/// new one is complete, which may never happen.
+/// Removes the `restricted_paths`, which are no longer world-readable on the host, from a template's `snapshot` of the
+/// host's files. Jobs could otherwise read them until a new snapshot is complete, which may never happen.
 pub(super) fn remove_restricted_files(snapshot: &Path, restricted_paths: &[PathBuf]) -> io::Result<()> {
     for path in restricted_paths
         .iter()

@@ -56,8 +56,9 @@ impl TemplateSource {
         format!("{} {} {}.{};{packages}", found.ino(), found.len(), found.mtime(), found.mtime_nsec())
     }
 
-    /// Returns a fingerprint of everything relevant in a template's source. If `into` is given and the source is not a
-    /// file, also creates that directory and writes a snapshot there.
+    /// Returns a fingerprint of the files from which a template is built, for detecting changes. If `into` is given,
+    /// also creates that directory and writes a snapshot of the files there. `into` is ignored if the source is a
+    /// single file, such as an archive.
     pub(super) fn fingerprint(
         &self,
         host: &Host,

@@ -1,5 +1,5 @@
-//! Watches the root file systems that were created in advance for workers' next jobs, so that a worker is not offered
-//! while its root is broken.
+//! Watches the root file systems that were created in advance for workers' next jobs, so that a worker does not stay
+//! available for leasing while its root file system is broken.
 //!
 //! ```text
 //!   the root fails or breaks ──> the heartbeat asks for a check ──> the `root` step tries a root of this worker
@@ -25,8 +25,8 @@ mod limits {
 
     /// How often a root file system that awaits its job is checked for damage. Each check reads a few small files.
     pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-    /// The maximum delay before a broken root file system triggers a check of its worker. The delay grows exponentially
-    /// while the worker's roots keep breaking.
+    /// The maximum delay between finding that the root file system for a worker's next job is broken and requesting a
+    /// health check of the worker. The delay grows exponentially with consecutive failures.
     pub(super) const MAX_CHECK_DELAY: Duration = Duration::from_secs(300);
 }
 
@@ -48,8 +48,9 @@ struct WaitingRoot {
 }
 
 impl WaitingRoots {
-    /// Returns the task that watches a worker's new root file system until it is broken, used or removed. `root` is its
-    /// directory, or the reason why its creation could not begin.
+    /// Returns a future that monitors the root file system prepared for a worker's next job, and records it if it
+    /// breaks. Monitoring ends once the file system is used or removed. `root` is its directory, or the reason why its
+    /// creation could not begin.
     pub(super) fn watch(
         self: Arc<Self>,
         worker: String,

@@ -38,8 +38,9 @@ use crate::os::signals::signal_from_number;
 
 /// The first file descriptor after the standard streams.
 const FIRST_NON_STDIO_FD: i32 = 3;
-/// The interval for checking whether other commands of the lease are still in the namespaces, and whether a job without
-/// a supervisor has ended. This is a fallback, since a command announces that it is leaving unless it is killed.
+/// How often the init process of a job's namespaces checks whether it can exit. It may be waiting for the lease's other
+/// commands to leave the namespaces, or for a job without a supervisor to end. Polling is a fallback, because a command
+/// wakes the init process when it leaves, unless it is killed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the init process. Standard input is the channel to the supervisor.
@@ -185,8 +186,8 @@ impl InitProcessState {
         }
     }
 
-    /// Returns `true` if this process is no longer needed. If it is the first in its namespaces, its exit kills
-    /// everything left in them.
+    /// Returns `true` if this init process is no longer needed. `childless` says whether all of its children have
+    /// exited. If it is pid 1 of its namespaces, its exit kills everything left in them.
     fn may_exit(&self, childless: bool) -> bool {
         match &self.shared {
             Some(shared) => (childless || self.socket.is_none()) && shared.close_if_unused(),

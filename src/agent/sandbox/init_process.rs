@@ -141,8 +141,8 @@ fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)>
     Ok((pid, socket))
 }
 
-/// Converts init's report into the reason that the job did not start. `was_killed` means that init got SIGKILL, as from
-/// the OOM killer.
+/// Converts a message from the init process of a job's namespaces into the reason that the job did not start.
+/// `was_killed` means that the init process got SIGKILL, for example from the OOM killer.
 fn to_spawn_error(message: Option<InitMessage>, was_killed: bool) -> SpawnError {
     let (message_text, passes) = match message {
         Some(InitMessage::Refused { errno }) => return SpawnError::Command(io::Error::from_raw_os_error(errno)),

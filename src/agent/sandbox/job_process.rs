@@ -31,8 +31,8 @@ pub(crate) struct Containment {
     /// The supplementary groups of the job's user, if that is not the agent's user.
     #[serde(default)]
     pub(crate) groups: Vec<u32>,
-    /// The limit on processes and threads, if the job has a dedicated user. `None` selects the default for the smallest
-    /// hosts.
+    /// The limit on processes and threads, which applies if the job has a dedicated user. `None` selects the lowest
+    /// default limit, `MIN_PROCESS_LIMIT`.
     #[serde(default)]
     pub(crate) processes: Option<u64>,
     /// The job's memory limit, or `None` for no limit.

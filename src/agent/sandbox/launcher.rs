@@ -89,19 +89,22 @@ pub(crate) enum HelperTask {
     },
     /// Kill all processes of this user.
     Sweep { uid: u32 },
-    /// Start a session, enter a cgroup, and execute the command in the preceding `words` arguments.
+    /// Start a session, enter the cgroup `group`, and execute a command. The command precedes this task on the helper's
+    /// command line, and `words` is the number of arguments that it occupies.
     Enter { group: Option<PathBuf>, words: usize },
-    /// Start a session on the terminal at standard input, and execute the command in the preceding `words` arguments.
+    /// Start a session on the terminal at standard input, and execute a command. The command precedes this task on the
+    /// helper's command line, and `words` is the number of arguments that it occupies.
     AtTerminal { words: usize },
-    /// Run the file copy `copy` from inside the job's sandbox, on the preceding `words` arguments, each encoded by
-    /// `transfer::encode_argument`. If `copy` is `None`, execute those arguments as a command.
+    /// Copy files inside the job's sandbox as `copy` describes, or execute a command there if `copy` is `None`. The
+    /// arguments precede this task on the helper's command line, and `words` is their number. Each is encoded by
+    /// `transfer::encode_argument`.
     AsJob { words: usize, copy: Option<Task> },
     /// Wait for a job's sandbox, enter it, and run the task that arrives on standard input.
     InPlace {},
     /// Create the fresh root file system described in this directory, in this cgroup.
     MakeRoot { folder: PathBuf, group: PathBuf },
-    /// Enter a new user namespace that belongs to `owner` and holds at most `processes`, and optionally a network
-    /// namespace, and wait until standard input closes.
+    /// Create a user namespace, and keep it alive until standard input closes. It belongs to the user `owner`, and
+    /// `processes` is its process limit. If `network` is set, also create a network namespace.
     HoldNamespaces { owner: u32, processes: u64, network: bool },
     /// Run as the init process of the fresh root file system whose mounts are prepared in the current directory.
     FirstOfRoot {},
@@ -112,8 +115,9 @@ pub(crate) enum HelperTask {
 }
 
 impl Launcher {
-    /// Returns a launcher for the supervisor program next to this executable, or for the running binary if there is no
-    /// supervisor from the same build. Either gets [`HIDDEN`] as its first argument.
+    /// Returns the default launcher for the agent's helper processes. It runs the supervisor program in this
+    /// executable's directory if that is from the same build, and otherwise this executable. Either gets [`HIDDEN`] as
+    /// its first argument.
     pub fn own() -> Self {
         let find_sibling_supervisor = std::env::current_exe().ok().and_then(Self::find_sibling_supervisor);
         find_sibling_supervisor.unwrap_or_else(|| Self::new("/proc/self/exe", [HIDDEN]))
@@ -191,8 +195,9 @@ impl Launcher {
         self.build_command(command, &HelperTask::AtTerminal { words: command.len() })
     }
 
-    /// Builds the command line of a helper process that works with the job's user and sandbox. It performs the file
-    /// copy `copy` on these encoded arguments, or executes them as a command if `copy` is `None`.
+    /// Builds the command for a helper process that runs as the job's user, in its sandbox. The helper copies files as
+    /// `copy` describes, or executes `arguments` as a command if `copy` is `None`. The arguments must be encoded by
+    /// `transfer::encode_argument`.
     pub(crate) fn command_in_job_sandbox(&self, arguments: &[String], copy: Option<Task>) -> io::Result<Command> {
         self.build_command(arguments, &HelperTask::AsJob { words: arguments.len(), copy })
     }

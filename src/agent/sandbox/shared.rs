@@ -64,8 +64,8 @@ impl SharedNamespaces {
         }
     }
 
-    /// Returns `true` if no command is in the namespaces or joining them, and then prevents any from joining. Called by
-    /// their init process before it exits.
+    /// Closes the namespaces that a lease's commands share, so that no further command can join them. Returns `false`,
+    /// leaving them open, if a command is in them or joining them. Their init process calls this before it exits.
     pub(super) fn close_if_unused(&self) -> bool {
         match rustix::fs::flock(&self.0, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK | Errno::INTR) => false,

@@ -20,8 +20,8 @@ use super::job_process::{Containment, JobPipes, ProcessSpec, SpawnError};
 use super::view::{FilesystemView, PRIVATE_DIRECTORIES};
 use crate::sandbox::{HelperTask, Launcher};
 
-/// A path that can never be a program, because it is below a file. It fails with ENOTDIR, which no earlier step
-/// returns.
+/// The program path used to test job isolation without running anything. Executing it always fails with ENOTDIR. No
+/// step of the sandbox's setup returns that error, so it proves that the setup succeeded.
 const UNEXECUTABLE_PROGRAM_PATH: &str = "/dev/null/program";
 /// The exit code of a test of job isolation that failed for a transient reason.
 const TRANSIENT_EXIT_CODE: u8 = 75;

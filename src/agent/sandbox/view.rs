@@ -143,8 +143,10 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
     mount("proc", Path::new("/proc"), MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")
 }
 
-/// Returns the directories to hide: the agent's, plus the outermost ancestor of each exposed directory that other users
-/// may not enter. Nested results are dropped, since hiding a directory hides everything below it.
+/// Returns the directories to hide in a job's mount namespace, which include the agent's state directory.
+///
+/// If the job runs as another user, an exposed directory may have ancestors that this user cannot enter. The outermost
+/// of those is hidden too. Nested results are dropped, since hiding a directory hides everything below it.
 fn directories_to_hide(view: &FilesystemView, runs_as_other_user: bool) -> io::Result<BTreeSet<PathBuf>> {
     let mut directories_to_hide = BTreeSet::from([view.hidden.clone()]);
     for directory in view.shown.iter().chain(&view.tools).filter(|_| runs_as_other_user) {

@@ -18,8 +18,8 @@ use rustix::io::Errno;
 use crate::host::LeasePaths;
 use crate::os::mounts;
 
-/// Prevents anything new from starting under this lease. Afterwards, each of its jobs either has a record or never
-/// starts.
+/// Prevents new commands from starting under this lease. Afterwards, each of its commands either has a supervisor
+/// process recorded on disk or will never start.
 ///
 /// Returns `false` if another process holds the directory's lock. That may be a supervisor claiming a job, and it may
 /// hold the lock indefinitely.

@@ -222,8 +222,9 @@ pub(crate) fn peek_output(
     peek_stream(&stream_locations(execution, stream.name()), offset, max)
 }
 
-/// Reads up to `max` bytes of each output stream like [`peek_output`], and returns them as pieces in the order in which
-/// they arrived. The result is only empty if both streams have no further bytes.
+/// Reads up to `max` bytes each of a command's standard output and standard error, starting at `offsets`, like
+/// [`peek_output`]. Returns the chunks in the order in which they arrived. The result is only empty if both streams
+/// have no further bytes.
 pub(crate) fn peek_in_order(execution: &LeasePaths, offsets: [u64; 2], max: usize) -> io::Result<Vec<(Stream, Chunk)>> {
     let peek_stdout = || peek_output(execution, Stream::Stdout, offsets[0], max);
     let mut stdout = peek_stdout()?;
@@ -242,8 +243,9 @@ pub(crate) fn peek_in_order(execution: &LeasePaths, offsets: [u64; 2], max: usiz
     })
 }
 
-/// Reads the points at which a command's output switched between standard output and standard error. Returns those in
-/// the first segment file that extends past `offsets`, and `true` if no later segment exists.
+/// Reads the next batch of points at which a command's output switched between standard output and standard error.
+/// `offsets` are the reader's positions in those two streams. The points are stored in a series of files, and the batch
+/// is the first file that extends past `offsets`. The flag is `true` if there is no later file.
 fn next_switches(execution: &LeasePaths, offsets: [u64; 2]) -> io::Result<(Vec<StreamSwitch>, bool)> {
     let locations = stream_locations(execution, ORDER_STREAM);
     let mut next = (Vec::new(), true);

@@ -39,7 +39,8 @@ impl StreamConsumer {
         self.offset
     }
 
-    /// Returns the number of bytes that can be consumed now. Later segments may hold more.
+    /// Returns the number of unread bytes in the current one of the stream's segment files. If that file is used up and
+    /// another follows, first deletes it and moves on. Later files may hold more bytes.
     pub(super) fn available(&mut self) -> io::Result<u64> {
         loop {
             if let Some((begin, file)) = &self.segment {

@@ -112,7 +112,7 @@ impl JobInput {
         self.read.unwrap_or_else(|| given.saturating_sub(left.unwrap_or(0)))
     }
 
-    /// Checks the stream for new data and for the end of input.
+    /// Checks whether the agent has stored more standard input for the job on disk, or has marked the end of the input.
     pub(super) fn poll(&mut self) {
         if !self.is_read_recorded && self.bytes_read() > 0 {
             // If this cannot be written, the client keeps waiting, but the job still gets its input.

@@ -14,8 +14,8 @@ pub(in crate::images) enum Challenge {
 }
 
 impl Challenge {
-    /// Returns the authentication challenge in a response's headers, preferring a token to a password. `own_scope` is
-    /// the scope that the client requests in any case.
+    /// Parses a response's `WWW-Authenticate` headers, preferring a `Bearer` challenge to a `Basic` one. `own_scope` is
+    /// the token scope that the client always requests, as opposed to any further scopes in the challenge.
     pub(super) fn parse(headers: &HeaderMap, own_scope: &str) -> Option<Self> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
         let offered: Vec<_> = values.flat_map(|value| ChallengeParser::new(value).map_while(Result::ok)).collect();

@@ -70,7 +70,7 @@ impl Failure {
         Self { is_temporary: true, ..Unavailable.because(message).into() }
     }
 
-    /// Describes a response whose body ended early.
+    /// Creates a retryable failure for a response whose body ended early.
     pub(in crate::images) fn broken(error: reqwest::Error) -> Self {
         Self::temporary(format_args!("the download broke: {}", root_cause(error)))
     }
@@ -79,7 +79,7 @@ impl Failure {
         Self::temporary(format_args!("{peer} did not respond within {} seconds", timeout.as_secs()))
     }
 
-    /// Describes a request that got no response. A mistake in the TLS setup is not worth another attempt.
+    /// Creates the failure for a request that got no response from `peer`. It is retryable unless TLS is misconfigured.
     pub(super) fn unreachable(peer: &RequestTarget, error: reqwest::Error) -> Self {
         let cause = root_cause(error);
         let advice = if cause.contains("InvalidContentType") {
@@ -93,12 +93,13 @@ impl Failure {
         Unavailable.because(format_args!("cannot reach {peer}: {cause}; {advice}")).into()
     }
 
-    /// Describes a response that is not a success.
+    /// Converts an HTTP error response from `peer` to a failure. `timeout` applies to reading the response's body.
     pub(super) async fn from_response(response: Response, peer: &RequestTarget, timeout: Duration) -> Self {
         Self::describe(response, peer, (NotFound, "the registry has no such image"), timeout).await
     }
 
-    /// Describes an unsuccessful response to a request for a token, which says nothing about whether the image exists.
+    /// Converts an HTTP error response from a container registry's token service to a failure. The HTTP status is left
+    /// unset, because it says nothing about whether the image exists.
     pub(super) async fn from_token_response(response: Response, peer: &RequestTarget, timeout: Duration) -> Self {
         let not_found = (Failed, "the registry names a token service that does not exist");
         Self { status: None, ..Self::describe(response, peer, not_found, timeout).await }

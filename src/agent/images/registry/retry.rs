@@ -23,8 +23,9 @@ pub(in crate::images) struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// Returns the policy for a request without which the pull fails. It outlasts a burst of throttling or the restart
-    /// of a server, but does not let a dead registry hold a worker and a shared layer's lock for long.
+    /// Returns the retry policy for requests that an image pull cannot do without. It retries long enough to outlast
+    /// brief throttling or a server restart. It then gives up, because the pull occupies a worker and may block other
+    /// jobs that need the same layer.
     pub(in crate::images) fn standard() -> Self {
         let shortened = std::env::var(FIRST_DELAY_VARIABLE).ok().filter(|_| cfg!(debug_assertions));
         let first_delay = Duration::from_millis(shortened.and_then(|text| text.parse().ok()).unwrap_or(500));

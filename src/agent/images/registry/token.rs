@@ -29,7 +29,8 @@ struct TokenResponse {
 }
 
 impl Registry {
-    /// Exchanges the login for a token for the repository and any further scopes.
+    /// Fetches a bearer token from the token service at the URL `realm`, using the client's login, and returns it as an
+    /// `Authorization` header. The token is requested for this repository and for `further_scopes`.
     pub(super) async fn fetch_token(
         &self,
         realm: &str,
@@ -54,7 +55,8 @@ impl Registry {
         }
     }
 
-    /// Fetches the token that a redirect's target asks for, without the login. Returns `None` if it asks for none.
+    /// Fetches an anonymous bearer token for `peer`, a server to which the container registry redirected a request.
+    /// Returns `None` unless that server's `response` asks for a token.
     pub(super) async fn fetch_anonymous_token(
         &self,
         response: &Response,

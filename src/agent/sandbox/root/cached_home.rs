@@ -32,8 +32,8 @@ const FINISHED_DIRECTORY: &str = "overridden";
 /// each level holds two descriptors.
 const MAX_DEPTH: usize = 128;
 
-/// Removes the entries of the `home` directory in `lease` that would override those of `template_home`. Safe to retry
-/// after a failure or crash.
+/// Removes the entries of a job's cached home directory that would hide files in `template_home`, the home directory of
+/// its root file system template. `lease` is the lease's directory. Safe to retry after a failure or crash.
 pub(super) fn remove_overrides(lease: &Path, template_home: &Path) -> io::Result<()> {
     // After a crash the overlay may be mounted already, and all cached files would seem to be the template's.
     if lease.join(FINISHED_DIRECTORY).try_exists()? {
@@ -50,7 +50,8 @@ pub(super) fn remove_overrides(lease: &Path, template_home: &Path) -> io::Result
     fs::rename(lease.join(UNFINISHED_DIRECTORY), lease.join(FINISHED_DIRECTORY))
 }
 
-/// Compares a cached directory with the template's directory of the same path, if there is one.
+/// Moves the entries of the directory `cached` that would hide files of the root file system template into `removed`,
+/// recursively. `template` is the template's directory at the same path, if there is one.
 fn visit_directory(cached: &OwnedFd, template: Option<&OwnedFd>, removed: &OwnedFd, depth: usize) -> io::Result<()> {
     for (name, kind) in list_entries(cached)? {
         let is_added = template.is_none_or(|template| {
@@ -71,9 +72,10 @@ fn visit_directory(cached: &OwnedFd, template: Option<&OwnedFd>, removed: &Owned
     Ok(())
 }
 
-/// Removes the entries that would override the template's files from the subdirectory `name` of `cached`. `template` is
-/// the template's counterpart of `cached`, if that also contains `name`. Returns `false` if the whole subdirectory must
-/// be removed.
+/// Moves the entries of `cached/name` that would hide files of the root file system template into `removed`. Returns
+/// `false` if the caller must remove the whole subdirectory instead.
+///
+/// `template` is the template's counterpart of `cached`, or `None` if the template has no entry `name` there.
 fn visit_subdirectory(
     cached: &OwnedFd,
     template: Option<&OwnedFd>,

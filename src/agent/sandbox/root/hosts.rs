@@ -8,8 +8,9 @@ use std::net::{IpAddr, Ipv4Addr};
 /// The address that Debian and Ubuntu give a machine's own names.
 const OWN_NAME_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
-/// Returns the /etc/hosts of the fresh root file system with the host name `root_name`. `host` is the host's name and
-/// address, if the root has a private network from which it can reach the host.
+/// Builds the /etc/hosts for a job's fresh root file system from `of_host`, the contents of the host's own file.
+/// `root_name` is the host name that the job sees. `host` is the real host's name and address, if the job has a private
+/// network from which it can reach the host.
 pub(super) fn hosts_file(of_host: &str, root_name: &str, host: Option<(&str, Ipv4Addr)>) -> String {
     let mut text = "127.0.0.1 localhost\n".to_owned();
     for line in of_host.trim_end().lines() {
@@ -19,7 +20,8 @@ pub(super) fn hosts_file(of_host: &str, root_name: &str, host: Option<(&str, Ipv
     text + &format!("{OWN_NAME_ADDRESS} {root_name}\n")
 }
 
-/// Rewrites a line that gives the host's names a loopback address. Returns `None` for any other line.
+/// Rewrites a line of /etc/hosts so that the host's own names resolve to `host_address` instead of a loopback address.
+/// `root_name`, the host name that the job sees, keeps its address. Returns `None` if the line needs no change.
 fn move_host_names(line: &str, root_name: &str, (host_name, host_address): (&str, Ipv4Addr)) -> Option<String> {
     let mut words = line.split('#').next()?.split_whitespace();
     let address = words.next()?.parse().ok().filter(IpAddr::is_loopback)?;

@@ -30,8 +30,8 @@ pub(crate) struct Namespaces {
 }
 
 impl Namespaces {
-    /// Creates a user namespace in which the host IDs of the root in `spec` appear as those starting at
-    /// `first_inner_uid`.
+    /// Creates a user namespace that maps the host's user and group IDs from `spec.ids` upwards to the IDs from
+    /// `first_inner_uid` upwards. If `network` is set, also creates a network namespace.
     pub(crate) fn create(first_inner_uid: u32, spec: &RootSpec, network: bool) -> io::Result<Self> {
         let first_host_uid = spec.ids;
         let task = HelperTask::HoldNamespaces { owner: first_host_uid, processes: spec.processes, network };

@@ -66,8 +66,9 @@ pub(super) fn mount_points(spec: &RootSpec) -> Vec<(PathBuf, MountSource)> {
     points
 }
 
-/// Prepares all mounts of a fresh root file system side by side in the current directory, which must be empty and
-/// inside the root's `directory`.
+/// Creates all mounts of a fresh root file system in subdirectories of the current directory, from where they are later
+/// moved into place. The current directory must be empty and inside `directory`, which holds the root's files on the
+/// host.
 pub(super) fn prepare_root_mounts(directory: &Path, spec: &RootSpec, user_namespace: &File) -> io::Result<()> {
     let lower = mount_lower_layers(spec, user_namespace)?;
     mount_writable_disk(directory, spec.size_bytes)?;
@@ -161,9 +162,10 @@ fn bind_mount(directory: &Path, name: &str, flags: MountAttrFlags, recursive: bo
     attach_mount(&tree, name)
 }
 
-/// Removes `nodev`, `nosuid` and `noexec` from the mount of a directory that starts empty, in which a job cannot create
-/// a device. The kernel would lock these flags, and container engines drop them when they remount a directory
-/// read-only.
+/// Removes `nodev`, `nosuid` and `noexec` from the mount at `name`. Use this only for a directory that starts empty, in
+/// which a job cannot create a device.
+///
+/// The kernel would lock these flags, and container engines drop them when they remount a directory read-only.
 fn clear_mount_flags(name: &str) -> io::Result<()> {
     Ok(rustix::mount::mount_remount(name, MountFlags::BIND, c"")?)
 }

@@ -9,15 +9,16 @@ use std::{fs, io};
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 
-/// Opens the directory on which one of the lease's directories is mounted. It follows symlinks only as long as they
-/// stay within the root's own overlay, as the link at /root does on some distributions.
+/// Opens a directory of the job's root file system on which one of the lease's directories will be mounted. Symlinks,
+/// such as /root on some distributions, are followed only if they stay within that file system.
 pub(super) fn open_mount_point(path: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let open = |resolve| rustix::fs::openat2(CWD, path, flags, Mode::empty(), resolve);
     Ok(open(ResolveFlags::NO_SYMLINKS).or_else(|_| open(ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS))?)
 }
 
-/// Removes anything but a directory at `path`, and any of its parents that does not lead to a directory.
+/// Makes room for a directory at `path` by removing a file or symlink that is in the way, either at `path` or at an
+/// ancestor. An ancestor that is a symlink to a directory is kept.
 pub(super) fn remove_non_directory(path: &Path) -> io::Result<()> {
     let is_in_the_way = |part: &&Path| {
         part.symlink_metadata().is_ok_and(|found| if *part == path { !found.is_dir() } else { !part.is_dir() })
