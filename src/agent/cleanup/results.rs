@@ -38,8 +38,9 @@ pub(crate) fn job_awaiting_results(lease: &LeasePaths) -> Option<DetachedJob> {
     (lease.roots().host().archives_job_output() && !supervisor::is_lease_closed(lease)).then_some(job)
 }
 
-/// Ends the job's processes, so that their files are final, unless the command that collects its result files has
-/// already been started.
+/// Ends the job's processes, so that its result files no longer change. The agent then collects those files with a
+/// command that runs in the same lease. Once that command has started, this function ends no process, because it would
+/// end the command too.
 pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &CancellationToken) -> StepTally {
     let lease = lease.clone();
     let control = StepControl::new(grace + KILL_TIMEOUT, cancel);

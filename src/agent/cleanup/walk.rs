@@ -447,7 +447,7 @@ impl<'a> TreeDeleter<'a> {
         if let Some(top) = stack.last_mut()
             && top.directory.is_none()
         {
-            // The top directory is held open for the whole walk; see `push`.
+            // The top directory is held open for the whole walk; see `push_directory`.
             self.left += 1;
             stack.clear();
         }

@@ -281,9 +281,9 @@ impl<'a> JobTermination<'a> {
         Ok(())
     }
 
-    /// Opens the mount namespaces and network interfaces of the leases' fresh root file systems, so that the kernel
-    /// does not tear them down while their processes exit. Also kills any process that is still creating such a file
-    /// system, because a job's supervisor may be waiting for it.
+    /// Takes file descriptors for the mount namespace and the network interface of each job's sandbox (its fresh root),
+    /// so that the kernel does not tear them down while the job's processes exit. Also kills any process that is still
+    /// creating a sandbox, because a job's supervisor may be waiting for it.
     fn hold_fresh_root_resources(&self) -> io::Result<HeldRootResources> {
         let mut held = HeldRootResources(Vec::new());
         for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {

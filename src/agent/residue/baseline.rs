@@ -52,7 +52,8 @@ pub struct Baseline {
     /// The number of mounts at each mount point. See [`mounts::stacks`].
     #[serde(default)]
     mounted: Stacks,
-    /// The pool's extra directories that were inspected. Nothing is known about mounts in any others.
+    /// The directories of the pool's `cleaning.folders` setting whose mounts were recorded while the worker was clean.
+    /// Nothing is known about the mounts in a directory that was added to the setting later.
     #[serde(default)]
     covered: BTreeSet<String>,
     /// The metadata of the worker's own and extra directories, under the same keys as their entries.
