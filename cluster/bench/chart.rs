@@ -14,7 +14,7 @@ use crate::rows::Rows;
 
 /// The width of the chart. All of the following dimensions are in pixels too.
 const WIDTH: u32 = 760;
-const LABEL_WIDTH: u32 = 110;
+const LABEL_WIDTH: u32 = 130;
 const MAX_BAR_LENGTH: f64 = 540.0;
 const BAR_SPACING: u32 = 24;
 const BAR_HEIGHT: u32 = 16;

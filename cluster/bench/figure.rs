@@ -64,8 +64,9 @@ pub(crate) struct BenchmarkCase {
     pub(crate) systems: &'static [&'static str],
 }
 
-/// The systems that can lease workers.
-const POOL_SYSTEMS: &[&str] = &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres"];
+/// The systems that can lease workers. `postgres-quorum` is PostgreSQL with two standbys and quorum commit.
+const POOL_SYSTEMS: &[&str] =
+    &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres", "postgres-quorum"];
 /// The systems that can fail over. `etcd-tuned` is etcd with a short election timeout.
 const REPLICATED_SYSTEMS: &[&str] = &["remuda", "earlier", "etcd", "etcd-tuned"];
 
@@ -166,9 +167,9 @@ mod tests {
 
     #[test]
     fn every_round_has_every_slot_once_and_begins_with_another_system() {
-        let slots = slots(&COMPARISON_CASES, 4, |_, _, system| !EARLIER_RELEASE_SYSTEMS.contains(&system));
+        let slots = slots(&COMPARISON_CASES, 5, |_, _, system| !EARLIER_RELEASE_SYSTEMS.contains(&system));
         let per_round = slots.iter().filter(|(_, slot)| slot.round == 1).count();
-        assert_eq!(per_round * 4, slots.len());
+        assert_eq!(per_round * 5, slots.len());
         let mut seen: Vec<_> = slots.iter().map(|(_, slot)| format!("{slot:?}")).collect();
         seen.sort();
         seen.dedup();
@@ -177,9 +178,12 @@ mod tests {
             let mut of = slots.iter().filter(|(figure, slot)| *figure == Benchmark::Cycle && slot.round == round);
             of.next().map(|(_, slot)| slot.system.clone())
         };
-        let mut firsts = [first(1), first(2), first(3), first(4)];
+        let mut firsts = [first(1), first(2), first(3), first(4), first(5)];
         firsts.sort();
-        assert_eq!(firsts, ["etcd", "postgres", "remuda", "streamed"].map(|name| Some(name.to_owned())));
+        assert_eq!(
+            firsts,
+            ["etcd", "postgres", "postgres-quorum", "remuda", "streamed"].map(|name| Some(name.to_owned()))
+        );
     }
 
     #[test]

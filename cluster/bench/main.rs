@@ -76,8 +76,8 @@ struct Args {
     /// Path to the etcd executable; `cluster/bench/peers` downloads one
     #[arg(long, env = "REMUDA_BENCH_ETCD")]
     etcd: Option<PathBuf>,
-    /// Measure only these systems: disk, echo, remuda, streamed, etcd, etcd-tuned or postgres; with --earlier also
-    /// earlier and earlier-streamed; with --secure also secure and secure-streamed
+    /// Measure only these systems: disk, echo, remuda, streamed, etcd, etcd-tuned, postgres or postgres-quorum; with
+    /// --earlier also earlier and earlier-streamed; with --secure also secure and secure-streamed
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Run only these benchmarks
@@ -236,7 +236,9 @@ fn start(
         systems.insert(streamed, Box::new(unary.streamed()));
         systems.insert(name, Box::new(unary));
     }
-    for system in ["disk", "echo", "etcd", "etcd-tuned", "postgres"].into_iter().filter(|name| needed.contains(name)) {
+
+    let other_systems = ["disk", "echo", "etcd", "etcd-tuned", "postgres", "postgres-quorum"];
+    for system in other_systems.into_iter().filter(|name| needed.contains(name)) {
         eprintln!("starting {system}");
         let started: Box<dyn System> = match system {
             "disk" => Box::new(disk::Disk::of(directory)),
@@ -247,10 +249,11 @@ fn start(
                     EtcdMembers::start(&etcd_executable(args)?, &directory.join(system), flags, Arc::clone(runtime))?;
                 Box::new(etcd::Etcd::new(members, args.workers, Arc::clone(runtime))?)
             }
-            "postgres" => {
+            "postgres" | "postgres-quorum" => {
+                let standby_count = if system == "postgres" { 0 } else { 2 };
                 let programs =
                     postgres::programs().context("PostgreSQL is not installed; see docs/development/benchmarks.md")?;
-                Box::new(postgres::Postgres::start(&programs, directory, args.workers)?)
+                Box::new(postgres::Postgres::start(&programs, &directory.join(system), standby_count, args.workers)?)
             }
             other => bail!("there is no system {other}"),
         };
@@ -306,10 +309,10 @@ mod tests {
             assert_eq!(args.choice(), arguments);
             (slots.len(), systems.into_iter().collect::<Vec<_>>().join(" "))
         };
-        assert_eq!(chosen("").1, "disk echo etcd etcd-tuned postgres remuda streamed");
+        assert_eq!(chosen("").1, "disk echo etcd etcd-tuned postgres postgres-quorum remuda streamed");
         assert_eq!(
             chosen(" --earlier 23df20b").1,
-            "disk earlier earlier-streamed echo etcd etcd-tuned postgres remuda streamed"
+            "disk earlier earlier-streamed echo etcd etcd-tuned postgres postgres-quorum remuda streamed"
         );
         let one_question = " --earlier 23df20b --only remuda,earlier --figures cycle --clients 64";
         assert_eq!(chosen(one_question), (2, "earlier remuda".to_owned()));

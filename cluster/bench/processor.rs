@@ -22,7 +22,7 @@ const COOL_DOWN_DIVISOR: u32 = 20;
 /// The process ids of a system's servers and clients.
 #[derive(Debug, Clone)]
 pub(crate) struct MeasuredProcesses {
-    /// The leader, or the only server. Its children are included, because PostgreSQL forks one per connection.
+    /// The leader, or the only server.
     pub(crate) leader: u32,
     /// The follower replicas.
     pub(crate) followers: Vec<u32>,
@@ -33,20 +33,24 @@ pub(crate) struct MeasuredProcesses {
 impl MeasuredProcesses {
     /// Returns the total CPU time that the processes have used since they started.
     fn used(&self) -> Result<ProcessorTime> {
-        let leader = process(self.leader)?;
-        let stat = leader.stat()?;
-        let mut ticks = cpu_ticks(&stat) + u64::try_from(stat.cutime + stat.cstime)?;
-        for child in leader.task_main_thread()?.children().context("the kernel does not list children")? {
-            // A child that has just exited is counted in the parent's `cutime` and `cstime` instead.
-            ticks += process(child).and_then(|child| Ok(cpu_ticks(&child.stat()?))).unwrap_or(0);
-        }
-        let mut followers = 0;
-        for follower in &self.followers {
-            followers += cpu_ticks(&process(*follower)?.stat()?);
-        }
+        let leader = cpu_ticks_with_children(self.leader)?;
+        let followers = self.followers.iter().copied().map(cpu_ticks_with_children).sum::<Result<u64>>()?;
         let clients = cpu_ticks(&process(self.clients)?.stat()?);
-        Ok(ProcessorTime { leader_us: micros(ticks), followers_us: micros(followers), clients_us: micros(clients) })
+        Ok(ProcessorTime { leader_us: micros(leader), followers_us: micros(followers), clients_us: micros(clients) })
     }
+}
+
+/// Returns the CPU time of a server and its children in clock ticks. PostgreSQL does all its work in child processes.
+fn cpu_ticks_with_children(id: u32) -> Result<u64> {
+    let server = process(id)?;
+    let stat = server.stat()?;
+    let mut ticks = cpu_ticks(&stat) + u64::try_from(stat.cutime + stat.cstime)?;
+
+    for child in server.task_main_thread()?.children().context("the kernel does not list children")? {
+        // A child that has just exited is counted in the parent's `cutime` and `cstime` instead.
+        ticks += process(child).and_then(|child| Ok(cpu_ticks(&child.stat()?))).unwrap_or(0);
+    }
+    Ok(ticks)
 }
 
 fn process(id: u32) -> Result<Process> {
@@ -109,17 +113,17 @@ mod tests {
     const BUSY: &str = "sh -c 'while kill -0 $PPID; do :; done' & wait";
 
     #[test]
-    fn leader_cpu_time_includes_children() {
+    fn only_the_cpu_time_of_servers_includes_children() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let busy = Process::start("busy", Command::new("sh").args(["-c", BUSY]), log.path()).unwrap();
-        let parties = MeasuredProcesses { leader: busy.id(), followers: vec![busy.id()], clients: std::process::id() };
+        let parties = MeasuredProcesses { leader: busy.id(), followers: vec![busy.id()], clients: busy.id() };
         let used = until("a busy child to have run", Duration::from_secs(60), || {
             let used = parties.used()?;
-            ensure!(used.leader_us >= 100_000.0, "{used:?}");
+            ensure!(used.leader_us >= 100_000.0 && used.followers_us >= 100_000.0, "{used:?}");
             Ok(used)
         });
         busy.kill();
-        assert!(used.as_ref().is_ok_and(|used| used.followers_us < used.leader_us), "{used:?}");
+        assert!(used.as_ref().is_ok_and(|used| used.clients_us < used.leader_us), "{used:?}");
     }
 
     #[test]
