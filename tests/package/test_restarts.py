@@ -1,5 +1,8 @@
 """Restarts replicas and agents through their systemd units, and reboots their machines."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 from deployment import AGENT, SERVER, SETTLE_TIMEOUT, Deployment, maintenance
 from remuda_testbed import until
 
@@ -110,12 +113,17 @@ def test_reboot_waits_for_jobs_with_on_stop_finish(small_cluster: Deployment) ->
     small_cluster.run("remuda worker drain --host host-1; ssh 10.0.0.1 sudo remuda join - <hosts.invite")
     host = small_cluster.replicas[0]
     # The agent must extend this timeout, which is shortened so that the test need not wait for the packaged one.
-    host.override(AGENT, "TimeoutStopSec=5")
+    stop_timeout = 5
+    host.override(AGENT, f"TimeoutStopSec={stop_timeout}\nExecStop=touch /agent-is-stopping")
     host.run(f"""sed -i '1i on_stop = "finish"' /etc/remuda/agent.toml; systemctl restart {AGENT}""")
+    host.run("rm /agent-is-stopping")
 
-    with small_cluster.attached_job("finish", "echo began; sleep 30; echo ended") as job:
-        host.reboot()
-        _, errors = job.communicate(timeout=SETTLE_TIMEOUT)
-        assert job.returncode == 0, errors
-    assert small_cluster.run("cat finish.out") == "began\nended"
+    with ThreadPoolExecutor() as executor, small_cluster.long_job("finish"):
+        reboot = executor.submit(host.reboot)
+        until(host.path("/agent-is-stopping").exists, SETTLE_TIMEOUT, "systemd to stop the agent")
+        # The job runs until this block ends. By then, systemd would have killed an agent that did not ask for time.
+        time.sleep(3 * stop_timeout)
+        assert not reboot.done(), "the machine rebooted while its job was running"
+
+    reboot.result()
     assert small_cluster.job("echo back") == "back"
