@@ -29,9 +29,9 @@ class Formatter:
 
     workspace: Workspace
     crate: str
-    # What to call the exported types and traits, so that a renamed or moved one has the same name in both commits.
+    # The name to print for each exported type or trait. A renamed or moved item gets the same name in both commits.
     names: dict[Item, str]
-    # What `Self` and the parameters of a type alias stand for.
+    # The types to substitute for `Self` and for the parameters of a type alias.
     substitutions: dict[str, str] = field(default_factory=dict)
 
     def signatures(self, item: Item) -> Iterator[tuple[str, str]]:

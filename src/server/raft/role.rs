@@ -215,8 +215,8 @@ impl RoleResolver<'_> {
     }
 
     /// Returns the peer endpoints that this starting replica asks about the cluster, which are those in the settings.
-    /// Its own endpoint is included only if it does not know its id, so that it can recognize itself. If the settings
-    /// list only one replica, the replicas that recently called this one are asked too.
+    /// A replica that does not know its id also includes its own endpoint, so that it can recognize itself. If the
+    /// settings list only one replica, the replicas that recently called this one are asked too.
     fn endpoints(&self) -> impl Iterator<Item = String> {
         let own = self.founders.own.map(|_| self.settings.peer_advertise.as_str());
         let listed = self.founders.endpoints.values().filter(move |endpoint| Some(endpoint.as_str()) != own).cloned();
