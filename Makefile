@@ -57,7 +57,9 @@ fix:
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
 ## Check that the released items of all crates keep their paths and signatures
-check-api: deps
+check-api:
+	.ci/deps test
+	"$${XDG_CACHE_HOME:-$$HOME/.cache}/remuda/tools/bin/python" -B -m pytest --quiet -p no:cacheprovider .ci/api
 	python3 -B .ci/api/check.py
 
 ## Type-check the client-only command for macOS

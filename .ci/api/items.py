@@ -95,7 +95,9 @@ class Workspace:
                 continue
 
             target = self.resolve(child.crate, child.details["id"])
-            if child.details["is_glob"]:
+            if child.details["is_glob"] and target.kind == "enum":
+                globbed |= {each.segment: each for each in self.items(target, target.details["variants"])}
+            elif child.details["is_glob"]:
                 globbed |= self._children(target)
             else:
                 named[child.details["name"] + PATH_SUFFIXES.get(target.kind, "")] = target
