@@ -369,7 +369,7 @@ impl Cluster {
 
                     last = main_workers.iter().map(|worker| format!("{:?} ", worker.state())).collect();
                     if began.elapsed() < limits::INHERITED_LEASE_TIMEOUT
-                        && only_inherited_are_leased(&main_workers, &self.inherited)
+                        && awaits_inherited_lease(&main_workers, &other_workers, &self.inherited)
                     {
                         until = Instant::now() + limits::SETTLE_TIMEOUT;
                     }
@@ -424,12 +424,20 @@ fn add_admin_link(id: u64, namespace: &str) -> Result<()> {
     run_tool(&format!("ip -n {namespace} link set side up"))
 }
 
-/// Returns `true` if every worker is either Available or held under a lease that was inherited in a restore.
-fn only_inherited_are_leased(workers: &[v1::Worker], inherited: &BTreeSet<u64>) -> bool {
-    let is_inherited =
-        |worker: &v1::Worker| worker.lease.as_ref().is_some_and(|lease| inherited.contains(&lease.epoch));
-    let mut others = workers.iter().filter(|worker| worker.state() != v1::worker::State::Available);
-    others.all(|worker| worker.state() == v1::worker::State::Busy && is_inherited(worker))
+/// Returns `true` if a lease that was inherited in a restore is still active, and every worker of the main pool that
+/// has no such lease is Available.
+fn awaits_inherited_lease(
+    main_workers: &[v1::Worker],
+    other_workers: &[v1::Worker],
+    inherited: &BTreeSet<u64>,
+) -> bool {
+    let has_inherited_lease = |worker: &v1::Worker| {
+        worker.state() == v1::worker::State::Busy
+            && worker.lease.as_ref().is_some_and(|lease| inherited.contains(&lease.epoch))
+    };
+
+    main_workers.iter().chain(other_workers).any(has_inherited_lease)
+        && main_workers.iter().filter(|worker| worker.state() != v1::worker::State::Available).all(has_inherited_lease)
 }
 
 /// Returns the absolute path of the `remuda` executable, which defaults to the one next to the harness. Fails if it
@@ -452,9 +460,14 @@ mod tests {
             v1::Worker { state: state.into(), lease, ..Default::default() }
         };
         use v1::worker::State::{Available, Busy, Cleaning};
-        let rest = |workers: &[v1::Worker]| only_inherited_are_leased(workers, &BTreeSet::from([7]));
-        assert!(rest(&[worker(Available, 0), worker(Busy, 7)]));
-        assert!(!rest(&[worker(Busy, 7), worker(Busy, 8)]), "a lease of the new cluster is still active");
-        assert!(!rest(&[worker(Busy, 7), worker(Cleaning, 7)]), "a worker is still being cleaned");
+        let awaits = |main: &[_], others: &[_]| awaits_inherited_lease(main, others, &BTreeSet::from([7]));
+
+        assert!(awaits(&[worker(Available, 0), worker(Busy, 7)], &[]));
+        assert!(awaits(&[worker(Available, 0)], &[worker(Busy, 7)]));
+
+        assert!(!awaits(&[worker(Busy, 7), worker(Busy, 8)], &[]), "a lease of the new cluster is still active");
+        assert!(!awaits(&[worker(Busy, 7), worker(Cleaning, 7)], &[]), "a worker is still being cleaned");
+        assert!(!awaits(&[worker(Available, 0)], &[worker(Busy, 8)]), "a lease in another pool does not expire");
+        assert!(!awaits(&[], &[]), "the cluster has lost its workers");
     }
 }
