@@ -10,8 +10,8 @@ use remuda_testbed::child::wait_at_most;
 use crate::checker::Results;
 
 /// The time after which a quick run is considered hung. It normally takes 90 s, plus up to four minutes on a slow
-/// machine and two more if the cluster does not recover.
-pub(crate) const QUICK_RUN_TIMEOUT: Duration = Duration::from_secs(450);
+/// machine and two more if the cluster does not recover. The remaining time is for downloading and checking the logs.
+pub(crate) const QUICK_RUN_TIMEOUT: Duration = Duration::from_secs(720);
 
 /// The outcome of a run in a child process.
 pub(crate) struct RunOutcome {
