@@ -7,6 +7,7 @@
 //! * Within a minute of the last fault, all voters are present and caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::verdict::Finding;
 use crate::history::records::{Member, Sample};
@@ -15,6 +16,9 @@ use crate::history::records::{Member, Sample};
 const MAX_VOTER_LAG: u64 = 1_000;
 /// How long a removed replica may keep serving, in nanoseconds. This allows for a restart in the meantime.
 const REMOVAL_GRACE_NANOS: u64 = 30_000_000_000;
+/// How long a removed replica must be silent before it counts as stopped, in nanoseconds. A running replica can also
+/// be missing from a sample, if it responds too late.
+const STOPPED_AFTER_NANOS: u64 = 10_000_000_000;
 /// How long after the last fault all voters must have caught up, in nanoseconds.
 const RECOVERY_TIMEOUT_NANOS: u64 = 60_000_000_000;
 
@@ -77,15 +81,21 @@ fn check_promotions(samples: &[Sample], violations: &mut Vec<String>) -> usize {
 /// Checks that no replica keeps serving clients under an id that is not in the leader's membership. A replica that has
 /// not joined yet serves no clients.
 fn check_removed(samples: &[Sample], violations: &mut Vec<String>) {
-    let mut since: BTreeMap<u64, u64> = BTreeMap::new();
+    // For each removed replica, the times from the first to the latest sample in which it served clients.
+    let mut served: BTreeMap<u64, Range<u64>> = BTreeMap::new();
     let mut reported = BTreeSet::new();
     for sample in samples {
         let members: BTreeSet<u64> = sample.members.iter().map(|member| member.id).collect();
         let non_members: BTreeSet<u64> = sample.serving.iter().copied().filter(|id| !members.contains(id)).collect();
-        since.retain(|id, _| non_members.contains(id));
+        served.retain(|id, period| {
+            let has_stopped = !non_members.contains(id) && sample.time - period.end > STOPPED_AFTER_NANOS;
+            !has_stopped && !members.contains(id)
+        });
+
         for id in non_members {
-            let first = *since.entry(id).or_insert(sample.time);
-            if sample.time - first > REMOVAL_GRACE_NANOS && reported.insert(id) {
+            let period = served.entry(id).or_insert(sample.time..sample.time);
+            period.end = sample.time;
+            if period.end - period.start > REMOVAL_GRACE_NANOS && reported.insert(id) {
                 violations.push(format!("{}: replica {id} goes on, and is no member any more", at(sample)));
             }
         }
@@ -213,6 +223,20 @@ mod tests {
         assert_rejected(&bad, "replica 3 goes on");
         bad[6].serving.pop();
         assert_eq!(check_samples(&bad).validity, Validity::Valid, "the replica had stopped between the samples");
+    }
+
+    #[test]
+    fn rejects_removed_replica_that_misses_some_samples() {
+        let mut samples = valid_samples();
+        for seconds in 30..70 {
+            let mut later = Sample { time: seconds * SECOND, ..samples[4].clone() };
+            if seconds % 5 != 0 {
+                later.serving.push(3);
+            }
+            samples.push(later);
+        }
+
+        assert_rejected(&samples, "replica 3 goes on");
     }
 
     #[test]
