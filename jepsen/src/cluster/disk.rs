@@ -18,8 +18,9 @@ use rustix::fs::FallocateFlags;
 use super::kernel;
 use super::sandbox::{run_tool, scratch_directory, undo_at_the_end};
 
-/// The size of each disk, which is enough for several minutes of log and state.
-const DISK_SIZE_MIB: u64 = 512;
+/// The size of each disk. It must leave 512 MiB free, which is twice the default `storage.disk_reserve_bytes`. With
+/// less, a leader does not retain its log for a follower that is receiving a snapshot.
+const DISK_SIZE_MIB: u64 = 1024;
 /// How long to retry an unmount while a killed process releases its files.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
