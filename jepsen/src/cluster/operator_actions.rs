@@ -8,7 +8,7 @@ use remuda_client::{CallOptions, Error};
 use remuda_wire::v1;
 
 use super::config::PROBE_NAME;
-use super::{Cluster, StuckError, limits};
+use super::{Cluster, StuckError, eventually, limits};
 use crate::plan::pools::POOL;
 
 /// The actor name sent with the nemesis's operator actions.
@@ -34,10 +34,14 @@ impl Cluster {
         let probe = PROBE_NAME.to_owned();
         let actor = ACTOR.to_owned();
         let request = v1::ResumeProbeRequest { pool, probe, actor, ..Default::default() };
-        match self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await {
-            Err(error) if !error.is("PROBE_NOT_SUSPENDED") => Err(error.into()),
-            _ => Ok(()),
-        }
+
+        eventually("the resumption of the health probe", async || {
+            match self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request.clone()).await {
+                Err(error) if !error.is("PROBE_NOT_SUSPENDED") => Err(error.into()),
+                _ => Ok(()),
+            }
+        })
+        .await
     }
 
     /// Undoes the nemesis's operator actions until none is left. If `all` is set, also undoes those of the workload.

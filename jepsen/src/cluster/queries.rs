@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
 use remuda_wire::v1;
+use tokio::task::JoinSet;
 
 use super::{Cluster, admin_port, config, is_in_main_pool, limits};
 use crate::history::records::ListedJob;
@@ -65,13 +66,19 @@ impl Cluster {
     /// Returns the slots of the replicas that consider themselves leader. There may be several, because a partitioned
     /// leader does not know that it was replaced.
     pub(crate) async fn primaries(&self) -> Vec<u64> {
-        let mut leads = Vec::new();
-        for replica in &self.replicas {
-            if self.metric(replica.id, "raft_is_leader").await == Some(1.0) {
-                leads.push(replica.id);
-            }
+        let mut queries = JoinSet::new();
+        for slot in self.replicas.iter().map(|replica| replica.id) {
+            let security = self.config.security.clone();
+            queries.spawn(async move {
+                // With TLS, each request starts curl, which can take longer than `REPLICA_QUERY_TIMEOUT` under load.
+                let text = admin_port::get(security.as_ref(), slot, "/metrics", limits::REQUEST_TIMEOUT).await.ok()?;
+                (metric(&text, "raft_is_leader") == Some(1.0)).then_some(slot)
+            });
         }
-        leads
+
+        let mut leaders: Vec<u64> = queries.join_all().await.into_iter().flatten().collect();
+        leaders.sort_unstable();
+        leaders
     }
 
     /// Returns the index of the agent that serves `worker`.

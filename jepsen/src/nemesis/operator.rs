@@ -6,6 +6,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::{FAILOVER_TIMEOUT, Nemesis};
+use crate::cluster::eventually;
 use crate::plan::faults::Fault;
 use crate::plan::schedule::PlannedFault;
 
@@ -30,7 +31,8 @@ impl Nemesis<'_> {
 
     /// Drains random workers or puts them into maintenance in quick succession, then undoes all of it.
     pub(super) async fn storm(&mut self, planned: &PlannedFault) -> Result<Value> {
-        let workers: Vec<String> = self.cluster.workers().await?.into_iter().map(|worker| worker.name).collect();
+        let workers = eventually("the list of workers", async || self.cluster.workers().await).await?;
+        let workers: Vec<String> = workers.into_iter().map(|worker| worker.name).collect();
         let began = Instant::now();
         let mut stream = planned.stream();
         let mut done = 0;
