@@ -11,6 +11,8 @@ use crate::{WORKER, grant_all_renewals, key, lease, until};
 
 /// The number of concurrent calls that a replica accepts on one connection.
 const CALLS_PER_CONNECTION: usize = 1_024;
+/// The number of acquires that are started together.
+const BATCH_SIZE: usize = 64;
 /// The number of messages in each watch. Together with `PART_BYTES`, it makes a few unread watches enough to fill a
 /// connection's default flow-control window.
 const PARTS: u64 = 6;
@@ -30,8 +32,13 @@ async fn waiting_acquires_do_not_block_renewals_returns_or_cancels() {
         let client = client.clone();
         let asked = Acquire::new("pools/ci", format!("j-{number}").parse().unwrap()).wait(Duration::from_secs(60));
         waiting.spawn(async move { client.acquire(&asked).await.map(drop) });
+
+        // Each batch has its own deadline, because starting all the calls takes seconds on a busy machine.
+        if number % BATCH_SIZE == 0 {
+            let expected = number.min(CALLS_PER_CONNECTION);
+            until("a batch of acquires", || a.scripts.acquire.seen().len() >= expected).await;
+        }
     }
-    until("as many to wait as a connection takes", || a.scripts.acquire.seen().len() >= CALLS_PER_CONNECTION).await;
 
     let held = client.hold(key(WORKER));
     until("a renewal", || held.status().held_until.is_some()).await;
