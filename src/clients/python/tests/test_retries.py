@@ -129,7 +129,8 @@ def test_retries_start_quickly_only_in_an_election_and_slow_down_in_a_long_outag
     async def sleep(seconds):
         pauses.append(seconds)
 
-    monkeypatch.setattr(asyncio, "sleep", sleep)
+    # Replace only the pauses between attempts. The probes of a slow call would spin forever on this `sleep`.
+    monkeypatch.setattr(_cluster, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
     responses = [Refusal("UNAVAILABLE", reason, retry_ms=200)] * 20 + [ReturnWorkerResponse(header=HEADER)]
     with Replica(ReturnWorker=responses) as replica:
         assert write(replica) is None
