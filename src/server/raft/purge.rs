@@ -109,7 +109,13 @@ impl PurgePolicy {
 
     /// Stops retaining entries for the followers that are currently catching up, to free disk space.
     pub fn forget_followers(&self) {
-        self.followers.lock().catching_up.clear();
+        let forgotten = std::mem::take(&mut self.followers.lock().catching_up);
+        for catch_up in forgotten.values() {
+            tracing::warn!(
+                follower = %catch_up.follower,
+                "too little disk space to keep the log for a follower that is catching up; it may need another snapshot"
+            );
+        }
     }
 }
 
