@@ -8,6 +8,7 @@
 
 mod grants;
 mod returns;
+mod sessions;
 mod stage;
 mod states;
 

@@ -10,6 +10,7 @@ use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{self, JobOutcome};
 use tokio::task::JoinSet;
 
+use super::sessions::replaced_live_session;
 use crate::cluster::fake_agent_pool;
 use crate::plan::scripts::agent_id;
 use crate::workload::client::clean_receipt;
@@ -84,8 +85,8 @@ pub(super) struct Stage {
     pub(super) agent: Agent,
     /// A second agent, with which a script may swap the first.
     pub(super) other_agent: Agent,
-    /// Whether the script has opened a session in place of one that may have expired.
-    has_replaced_expired_session: bool,
+    /// The sessions that the script has opened in place of earlier ones.
+    replacements: Vec<v1::OpenSessionResponse>,
     /// The generation of the pool's settings, which receipts must name.
     generation: u64,
     secret: Secret,
@@ -127,7 +128,7 @@ impl Stage {
             pool: String::new(),
             agent,
             other_agent,
-            has_replaced_expired_session: false,
+            replacements: Vec::new(),
             generation: 0,
             secret: Secret::random(),
             leases: BTreeMap::new(),
@@ -193,7 +194,7 @@ impl Stage {
         self.generation = 1;
         self.report_workers(workers).await?;
         // The previous session belonged to another script.
-        self.has_replaced_expired_session = false;
+        self.replacements.clear();
         Ok(())
     }
 
@@ -226,11 +227,13 @@ impl Stage {
 
     /// Opens a new session with the agent's current report.
     pub(super) async fn open_session(&mut self) -> Step {
-        // The new session would hide that the current one has expired.
-        self.has_replaced_expired_session |= !self.has_kept_session(&self.agent).await;
         self.agent.report.incarnation += 1;
         let response = self.request(self.agent.report.clone()).await?;
-        self.agent.session.store(response.session, Ordering::Relaxed);
+
+        let previous_session = self.agent.session.swap(response.session, Ordering::Relaxed);
+        if previous_session > 0 {
+            self.replacements.push(response);
+        }
         Ok(())
     }
 
@@ -241,9 +244,13 @@ impl Stage {
 
     /// Returns `true` if no session of the script has expired, which would have changed its workers.
     pub(super) async fn has_kept_its_sessions(&self) -> bool {
-        !self.has_replaced_expired_session
-            && self.has_kept_session(&self.agent).await
-            && self.has_kept_session(&self.other_agent).await
+        for opened in &self.replacements {
+            if !replaced_live_session(&self.client, call_options(&self.load), opened).await.unwrap_or(false) {
+                return false;
+            }
+        }
+
+        self.has_kept_session(&self.agent).await && self.has_kept_session(&self.other_agent).await
     }
 
     /// Returns `true` if the cluster confirms the agent's current session, or if no worker depends on one.
