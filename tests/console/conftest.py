@@ -26,15 +26,29 @@ def browser(tmp_path_factory):
     browser.close()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
 def cluster():
+    """Starts a cluster for one test. The pages describe all pools and workers, so tests cannot share one."""
     with Dev(replicas=3, workers=4) as cluster:
         yield cluster
 
 
 @pytest.fixture
+def activity(cluster):
+    """Adds a pool with a running job, a waiting job and a worker in maintenance, so that the pages show all three."""
+    cluster.run("pool", "create", "other")
+    cluster.agent("busy", "broken", pool="other")
+    cluster.until("other/broken", "AVAILABLE")
+    cluster.run("worker", "maintenance", "other/broken", "--reason", "a fan has failed")
+
+    for name in ("first", "second"):
+        cluster.job(name, "sleep", "600", pool="other")
+    cluster.until("other/busy", "BUSY")
+
+
+@pytest.fixture
 def new_cluster():
-    """Starts clusters that are private to one test."""
+    """Starts clusters with the flags and options that a test chooses."""
     with ExitStack() as clusters:
         yield lambda *flags, **options: clusters.enter_context(Dev(*flags, **options))
 

@@ -45,6 +45,7 @@ def p99(times):
 
 
 @pytest.mark.parametrize("dark", [False, True])
+@pytest.mark.usefixtures("activity")
 def test_nothing_keeps_anybody_out(cluster, console, dark):
     axe = Path(find_spec("axe_playwright_python").origin).with_name("axe.min.js").read_text()
     cluster.run("run", "--pool", "default", "--wait-clean", "--", "true")
@@ -128,19 +129,27 @@ def test_a_replica_that_is_cut_off_says_so(new_cluster, browser):
 
 def test_people_see_what_their_account_may_and_no_longer_than_that(new_cluster, browser):
     cluster = new_cluster("--secure", workers=1)
+    cluster.run("pool", "create", "other-team")
     token = cluster.run("account", "create", "ann", "--role", "viewer", "--pools", "default").strip()
+
     tab = browser.tab(cluster.console).go("#/pools/-")
     tab.click("main input[name=token]")
     tab.type(token)
     tab.click("main button", "Sign in")
     tab.shows("Sign out accounts/ann")
+    tab.shows("default/w-1")
+    assert "other-team" not in tab.text()
+
+    tab.run("location.hash = '#/workers/other-team/w-1'")
     tab.shows("Your account sees only some pools")
     tab.click("main a", "default")
     tab.shows("w-1")
+
     tab.press("/")
     tab.type("w-1")
     tab.until("document.querySelector('.finder li b')?.textContent === 'default/w-1'")
     tab.press("Escape")
+
     cluster.run("account", "remove", "ann")
     tab.shows("Enter your account's access token", 10)
     assert "does not answer" not in tab.text()

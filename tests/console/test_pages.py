@@ -36,6 +36,7 @@ if [ "$GARM_COMMAND" = ListInstances ]; then echo '[]'; else echo '{"name": "new
 
 
 @pytest.mark.parametrize(("width", "dark"), [pytest.param(1440, False, marks=pytest.mark.sample), (375, True)])
+@pytest.mark.usefixtures("activity")
 def test_every_page_stands(cluster, console, width, dark):
     cluster.run("run", "--pool", "default", "--wait-clean", "--", "true")
     console.looks(width, 900, dark=dark)
