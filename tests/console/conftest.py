@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from browser import Browser
-from remuda_testbed import Dev
+from remuda_testbed import Dev, until
 
 
 def pytest_collection_modifyitems(items):
@@ -44,6 +44,7 @@ def activity(cluster):
     for name in ("first", "second"):
         cluster.job(name, "sleep", "600", pool="other")
     cluster.until("other/busy", "BUSY")
+    until(lambda: len(cluster.query("jobs")["jobs"]) == 2, 60, "both jobs to be listed")
 
 
 @pytest.fixture
