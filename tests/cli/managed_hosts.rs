@@ -8,6 +8,8 @@ use remuda_tests::support::program;
 
 const CHAOS_RUN: &str =
     r#"exec 2>&1; for file in common managed_hosts ../managed_hosts/chaos; do source "$HELPERS/$file.sh"; done"#;
+/// The one violation that is found after the faults have stopped. The provider records the others during the faults.
+const FINAL_CHECK_FAILURE: &str = "the machines differ from the hosts";
 
 #[test]
 #[ignore = "needs the executable with planted bugs; run it with `make chaos-bugs`"]
@@ -16,12 +18,15 @@ fn the_chaos_run_catches_each_planted_host_bug() -> Result<()> {
         ("create-twice", "was created twice"),
         ("read-before-list", "was deleted in STATE_"),
         ("delete-under-lease", "was deleted during a job"),
-        ("keep-strays", "the machines differ from the hosts"),
+        ("keep-strays", FINAL_CHECK_FAILURE),
     ] {
         let arguments = ["--secure", "--workers", "0", "--replicas", "3"];
         let mut machine = Machine::with_dev_in(&[("REMUDA_MUTANT", bug)], &arguments)?;
         machine.set_variable("HELPERS", program::repository().join("tests/cli/helpers"));
         machine.script_timeout = Duration::from_secs(240);
+        if violation != FINAL_CHECK_FAILURE {
+            machine.set_variable("AWAITED_VIOLATION", violation);
+        }
 
         // If the run times out, its output is in the error.
         let output = machine.types(CHAOS_RUN).map_or_else(|error| format!("{error:#}"), |output| output.out);

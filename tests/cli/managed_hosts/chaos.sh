@@ -31,9 +31,10 @@ pause() {
   kill -CONT "$1"
 }
 
-# The run continues until every fault has occurred three times and enough hosts have come and gone.
+# The run continues until every fault has occurred three times and enough hosts have come and gone. If AWAITED_VIOLATION is set,
+# it continues until the provider records that text, because a planted bug may cause other violations first.
 round=0
-while [ $round -lt 12 ] || [ "$(count deleted)" -lt 12 ]; do
+while [ $round -lt 12 ] || [ "$(count deleted)" -lt 12 ] || [ -n "${AWAITED_VIOLATION:-}" ]; do
   victim=$((RANDOM % 2))
   case $((round++ % 4)) in
   0) kill_controller $victim && start_controller $victim ;;
@@ -46,7 +47,7 @@ while [ $round -lt 12 ] || [ "$(count deleted)" -lt 12 ]; do
   if [ -n "$busy" ] && ((RANDOM % 2)); then remuda hosts drain "$busy" &>/dev/null; fi
   sleep "0.$((RANDOM % 10))"
   # After a violation, the jobs may never finish. The signal reaches only this case's process group.
-  if [ -s "$CLOUD/violations" ]; then kill -TERM 0; fi
+  if grep -qF "${AWAITED_VIOLATION:-}" "$CLOUD/violations"; then kill -TERM 0; fi
 done
 
 for point in before-list before-delete before-create after-create; do hook $point; done
