@@ -69,6 +69,19 @@ def test_a_pool_without_workers_is_out_of_them(cluster, console):
     cluster.run("pool", "delete", "empty")
 
 
+def test_heading_lists_the_pools_that_are_out_of_workers(cluster, console):
+    console.go("#/")
+    for pool, subject in [
+        ("arm", "arm is"),
+        ("gpu", "arm and gpu are"),
+        ("mac", "arm, gpu and mac are"),
+        ("x86", "arm, gpu and 2 other pools are"),
+    ]:
+        cluster.run("pool", "create", pool)
+        cluster.job(f"build-{pool}", "true", pool=pool)
+        console.shows(f"{subject} out of workers.")
+
+
 def test_failed_hook_is_named_and_its_pool_is_out_of_workers(new_cluster, browser):
     cluster = new_cluster()
     settings = [

@@ -57,10 +57,12 @@ function headline(needs, all) {
   const starved = pools(waits.filter(({ kind, detail }) => kind === "POOL_TOO_SMALL" || !detail));
   const short = [...new Set([...starved, ...deadPools()])];
   if (!short.length) return all ? "No pool is out of workers." : "All is well.";
-  const many = `${short.slice(0, 2).join(", ")} and ${number(short.length - 2)} other pools`;
-  const who = short.length > 3 ? many : short.join(" and ");
+
+  const last = short.length > 3 ? `${number(short.length - 2)} other pools` : short[2];
+  const who = last ? `${short.slice(0, 2).join(", ")} and ${last}` : short.join(" and ");
   const served = short.length < state.pools.size && pools(waits).every((id) => short.includes(id));
   const others = served ? " All other pools are served." : "";
+
   // A pool can be short although workers are free, while they are reserved for a job that needs several.
   const hasFree = short.every((id) => state.pools.get(`pools/${id}`)?.workers?.available);
   if (hasFree) return `${who} ${short.length > 1 ? "have" : "has"} too few workers for the waiting jobs.${others}`;
