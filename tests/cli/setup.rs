@@ -1,7 +1,7 @@
 //! Sets up and operates clusters on simulated machines, with commands that are taken from the manual itself.
 //!
-//! `setup/machines.sh` creates the machines, and `setup/systemctl` stands in for systemd on them. `tests/package` covers
-//! `remuda join` under the real systemd.
+//! `setup/machines.sh` creates the machines, and `setup/systemctl` stands in for systemd on them. `tests/package`
+//! covers `remuda join` under the real systemd.
 
 use std::time::Duration;
 
@@ -31,8 +31,8 @@ fn code_blocks(page: &str, heading: &str, language: &str) -> Result<String> {
     Ok(code)
 }
 
-/// Runs a script on the simulated machines, with `files` in the directory `$manual`. Returns its standard output, or `None` if
-/// this machine cannot simulate others.
+/// Runs a script on the simulated machines, with `files` in the directory `$manual`. Returns its standard output, or
+/// `None` if this machine cannot simulate others.
 fn simulate(script: &str, files: &[(&str, String)]) -> Result<Option<String>> {
     let mut machine = Machine::bare()?;
     machine.script_timeout = SCENARIO_TIMEOUT;

@@ -1,7 +1,7 @@
 //! Programs that were written for earlier releases still compile.
 //!
-//! `generate` derives a module from the sources of each release. If one of them stops compiling, restore the item in the library
-//! rather than changing the module.
+//! `generate` derives a module from the sources of each release. If one of them stops compiling, restore the item in
+//! the library rather than changing the module.
 
 // The modules only need to compile, and they follow the style of their releases.
 #![allow(dead_code, deprecated, unused_imports, clippy::all, clippy::pedantic)]
