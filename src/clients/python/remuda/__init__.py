@@ -24,6 +24,6 @@ __all__ = [
     "connect",
 ]
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 connect = Client
