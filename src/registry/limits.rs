@@ -133,7 +133,7 @@ pub const TOKENS_PER_MILLISECOND_BITS: u32 = 20;
 /// the same state in every release.
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this build supports.
-pub const FEATURE_LEVEL: u32 = 6;
+pub const FEATURE_LEVEL: u32 = 7;
 /// The feature level from which the current Raft voters are the replicas that compare checksums of their state. Below
 /// it, the cluster's original voters do, because release 0.1.0 ignores log entries that change the membership.
 pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
@@ -204,6 +204,8 @@ pub const SCHEDULERS_LEVEL: u32 = 6;
 pub const HOST_STATUS_LEVEL: u32 = 6;
 /// The feature level from which a pool's health pass rate counts only the health checks that follow a lease.
 pub(crate) const RETURN_STATISTICS_LEVEL: u32 = 6;
+/// The feature level from which pools, workers, waiters and accounts can store additional fields.
+pub const EXTENSIONS_LEVEL: u32 = 7;
 /// The maximum number of unread results of detached jobs that are recorded for a host. Every heartbeat lists them, and
 /// only the latest result determines how long the host is kept.
 pub const UNREAD_RESULTS_MAX: usize = 32;

@@ -6,6 +6,7 @@ pub(crate) mod chunks;
 pub(crate) mod codec;
 pub(crate) mod deadlines;
 pub mod digest;
+pub(crate) mod extensions;
 mod handover;
 pub(crate) mod history;
 pub(crate) mod hosts;

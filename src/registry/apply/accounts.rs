@@ -74,8 +74,16 @@ impl Entry<'_> {
         let role = new_account.role;
         let pools = new_account.pools.clone();
         let uses = new_account.uses;
-        let account =
-            Account { secret, role, pools, expires_at, uses, actor: new_account.actor.clone(), made: self.moment };
+        let account = Account {
+            secret,
+            role,
+            pools,
+            expires_at,
+            uses,
+            actor: new_account.actor.clone(),
+            made: self.moment,
+            extensions: Default::default(),
+        };
         self.state.put_account(id, account);
         if let Some(team) = team {
             self.state.teams.put(id.clone(), team.clone());

@@ -125,6 +125,7 @@ impl Entry<'_> {
             queued_at: self.now(),
             expires_at,
             request: holder.request,
+            extensions: Default::default(),
         };
         self.state.add_waiter(row, count);
 

@@ -136,7 +136,16 @@ impl Entry<'_> {
         self.renew_fleet_etag(pool);
         let pools = Scope(vec![pool.0.clone()]);
         let (role, made) = (Role::Join, self.moment);
-        let row = Account { secret: invite, role, pools, expires_at: None, uses: Some(1), actor: actor.clone(), made };
+        let row = Account {
+            secret: invite,
+            role,
+            pools,
+            expires_at: None,
+            uses: Some(1),
+            actor: actor.clone(),
+            made,
+            extensions: Default::default(),
+        };
         self.state.put_account(&account, row);
 
         let host = Host {

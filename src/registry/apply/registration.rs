@@ -202,6 +202,7 @@ impl Entry<'_> {
             retries: 0,
             closed: None,
             last_lease: None,
+            extensions: Default::default(),
         };
         self.state.add_worker(worker.clone());
         self.emit_worker_added_or_removed(&worker, Some(StateKind::BORN), detail);

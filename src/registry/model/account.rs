@@ -13,6 +13,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{AccountId, AgentId, PoolId, SecretHash};
+use crate::store::extensions::{Extensions, extension_fields};
 use crate::time::{LogTime, Moment};
 
 /// The role of an account. Each of the first four roles includes the permissions of the roles before it.
@@ -51,6 +52,14 @@ pub struct Account {
     pub actor: Arc<str>,
     /// The moment at which the account was created.
     pub made: Moment,
+    /// The fields that were added after release 0.4.0.
+    #[serde(default)]
+    pub extensions: Extensions<AccountExtensions>,
+}
+
+extension_fields! {
+    /// The fields that [`Account`] has gained.
+    AccountExtensions {}
 }
 
 impl Account {
@@ -60,7 +69,16 @@ impl Account {
         let secret = SecretHash::default();
         let pools = Scope::default();
         let actor = Arc::default();
-        Self { secret, role: Role::Agent, pools, expires_at, uses: None, actor, made }
+        Self {
+            secret,
+            role: Role::Agent,
+            pools,
+            expires_at,
+            uses: None,
+            actor,
+            made,
+            extensions: Extensions::default(),
+        }
     }
 
     /// Returns `true` if this is the tombstone of a removed account.

@@ -20,6 +20,7 @@ use crate::limits;
 use crate::model::failure_policy::{BreakerRules, Breakers, Culprit, FailureOptions, FaultRules, MaintenanceRules};
 use crate::model::host::HostRules;
 use crate::model::plan::{CleaningPlan, StepKind, Thresholds};
+use crate::store::extensions::{Extensions, extension_fields};
 use crate::time::{LogTime, Millis, Moment};
 use crate::violation::{Violation, Violations};
 pub use placement::{Placement, Policy};
@@ -90,6 +91,13 @@ pub struct PoolSpec {
     pub failure_options: FailureOptions,
     /// The settings for adding and removing hosts.
     pub hosts: HostRules,
+    /// The fields that were added after release 0.4.0.
+    pub extensions: Extensions<PoolSpecExtensions>,
+}
+
+extension_fields! {
+    /// The fields that [`PoolSpec`] has gained.
+    PoolSpecExtensions {}
 }
 
 /// The lease durations of a pool.
@@ -197,6 +205,7 @@ impl Default for PoolSpec {
             breaker: BreakerRules::default(),
             failure_options: FailureOptions::default(),
             hosts: HostRules::default(),
+            extensions: Extensions::default(),
         }
     }
 }
@@ -204,6 +213,9 @@ impl Default for PoolSpec {
 impl PoolSpec {
     /// Returns the feature level that the cluster needs before this spec may enter the log.
     pub fn feature_level(&self) -> u32 {
+        if !self.extensions.is_empty() {
+            return limits::EXTENSIONS_LEVEL;
+        }
         if self.hosts.keep_results != HostRules::default().keep_results {
             return limits::HOST_STATUS_LEVEL;
         }

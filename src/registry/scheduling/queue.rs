@@ -438,6 +438,7 @@ mod tests {
             queued_at: LogTime(number),
             expires_at: LogTime(60_000),
             request: None,
+            extensions: Default::default(),
         }
     }
 

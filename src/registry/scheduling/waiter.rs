@@ -15,6 +15,7 @@ use crate::id::{JobId, PoolId, RequestId, SecretHash, WaiterId};
 use crate::limits::PRIORITY_RISE_EVERY;
 use crate::model::pool::bounds::PRIORITY_MAX;
 use crate::scheduling::selector::{Labels, Selector};
+use crate::store::extensions::{Extensions, extension_fields};
 use crate::time::{LogTime, Millis};
 
 /// The worker name, if any, and the selector that a waiter asks for. The name comes first so that the queues for one
@@ -55,6 +56,14 @@ pub struct Waiter {
     pub expires_at: LogTime,
     /// The acquire's request ID, if it has one.
     pub request: Option<RequestId>,
+    /// The fields that were added after release 0.4.0.
+    #[serde(default)]
+    pub extensions: Extensions<WaiterExtensions>,
+}
+
+extension_fields! {
+    /// The fields that [`Waiter`] has gained.
+    WaiterExtensions {}
 }
 
 impl Waiter {

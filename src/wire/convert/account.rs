@@ -208,6 +208,7 @@ mod tests {
             uses: None,
             actor: "admin".into(),
             made: Default::default(),
+            extensions: Default::default(),
         };
         let shown = |account: &Account| {
             account_to_proto(&"ci".into(), (account, ""), LogTime(5_000), 100_000).expires_at.map(|at| at.seconds)

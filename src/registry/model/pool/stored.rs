@@ -2,7 +2,8 @@
 //!
 //! Rows and log entries are encoded without field names, so a stored struct can never gain a field. Feature levels 1
 //! and 2 store a bare [`Policy`] as the second field of a spec. Later levels extend that enum with a variant that holds
-//! a list, and every setting added since then is an entry of the list.
+//! a list. The settings of levels 3 to 6 are entries of the list, and its last entry holds the spec's extensions, which
+//! is where new settings belong.
 //!
 //! Invariants
 //! * A spec that an earlier level can express has the bytes that it had at that level.
@@ -13,11 +14,12 @@ use std::sync::Arc;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Placement, Policy, PoolSpec};
+use super::{Placement, Policy, PoolSpec, PoolSpecExtensions};
 use crate::model::failure_policy::FailureOptions;
 use crate::model::host::{HostRules, default_keep_results};
 use crate::scheduling::selector::Selector;
 use crate::scheduling::sharing::{Limit, Sharing};
+use crate::store::extensions::Extensions;
 use crate::time::Millis;
 
 /// The placement policy, together with all settings that were added after feature level 2.
@@ -29,7 +31,7 @@ pub(super) enum StoredPlacement {
     WithSettings(Policy, Vec<Setting>),
 }
 
-/// A setting that differs from its default. New variants go at the end.
+/// A setting that differs from its default.
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(super) enum Setting {
     CacheBytes(u64),
@@ -40,10 +42,16 @@ pub(super) enum Setting {
     AdvisoryDeclarations,
     Hosts(HostRules),
     KeepResults(Millis),
+    Extensions(Extensions<PoolSpecExtensions>),
 }
 
 impl StoredPlacement {
-    fn pack(placement: Placement, options: FailureOptions, hosts: HostRules) -> Self {
+    fn pack(
+        placement: Placement,
+        options: FailureOptions,
+        hosts: HostRules,
+        extensions: &Extensions<PoolSpecExtensions>,
+    ) -> Self {
         let Placement { policy, cache_bytes, sharing: Sharing { share_by, make_way, limits } } = placement;
         let mut settings = Vec::new();
         settings.extend(cache_bytes.map(Setting::CacheBytes));
@@ -57,6 +65,7 @@ impl StoredPlacement {
         let hosts = HostRules { keep_results: default_keep_results(), ..hosts };
         settings.extend((hosts != HostRules::default()).then_some(Setting::Hosts(hosts)));
         settings.extend((keep_results != default_keep_results()).then_some(Setting::KeepResults(keep_results)));
+        settings.extend((!extensions.is_empty()).then(|| Setting::Extensions(extensions.clone())));
 
         match (policy, settings.is_empty()) {
             (Policy::LeastRecentlyUsed, true) => Self::LeastRecentlyUsed,
@@ -68,7 +77,7 @@ impl StoredPlacement {
 
     /// Converts the stored form back into a pool's placement, failure and host settings. Fails if the value is not
     /// canonical, which means that [`Self::pack`] would encode these settings differently.
-    fn unpack(&self) -> Result<(Placement, FailureOptions, HostRules), &'static str> {
+    fn unpack(&self) -> Result<(Placement, FailureOptions, HostRules, Extensions<PoolSpecExtensions>), &'static str> {
         let (policy, settings) = match self {
             Self::LeastRecentlyUsed => (Policy::LeastRecentlyUsed, &[][..]),
             Self::MostRecentlyUsed => (Policy::MostRecentlyUsed, &[][..]),
@@ -79,6 +88,7 @@ impl StoredPlacement {
         let mut placement = Placement { policy, ..Placement::default() };
         let mut options = FailureOptions::default();
         let mut hosts = HostRules::default();
+        let mut extensions = Extensions::default();
         for setting in settings {
             match setting {
                 Setting::CacheBytes(bytes) => placement.cache_bytes = Some(*bytes),
@@ -89,19 +99,20 @@ impl StoredPlacement {
                 Setting::AdvisoryDeclarations => options.advisory_declarations = true,
                 Setting::Hosts(rules) => hosts = *rules,
                 Setting::KeepResults(time) => hosts.keep_results = *time,
+                Setting::Extensions(fields) => extensions = fields.clone(),
             }
         }
 
-        if Self::pack(placement.clone(), options, hosts) != *self {
+        if Self::pack(placement.clone(), options, hosts, &extensions) != *self {
             return Err("the pool's settings are not in their canonical encoding");
         }
-        Ok((placement, options, hosts))
+        Ok((placement, options, hosts, extensions))
     }
 }
 
 impl From<Placement> for StoredPlacement {
     fn from(placement: Placement) -> Self {
-        Self::pack(placement, FailureOptions::default(), HostRules::default())
+        Self::pack(placement, FailureOptions::default(), HostRules::default(), &Extensions::default())
     }
 }
 
@@ -117,7 +128,7 @@ impl Serialize for PoolSpec {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let fields = (
             &self.description,
-            StoredPlacement::pack(self.placement.clone(), self.failure_options, self.hosts),
+            StoredPlacement::pack(self.placement.clone(), self.failure_options, self.hosts, &self.extensions),
             self.priority_max,
             &self.lease,
             &self.cleaning,
@@ -153,7 +164,8 @@ impl<'de> Deserialize<'de> for PoolSpec {
             faults,
             breaker,
         ) = Deserialize::deserialize(deserializer)?;
-        let (placement, failure_options, hosts) = StoredPlacement::unpack(&stored).map_err(D::Error::custom)?;
+        let (placement, failure_options, hosts, extensions) =
+            StoredPlacement::unpack(&stored).map_err(D::Error::custom)?;
 
         Ok(Self {
             description,
@@ -172,6 +184,7 @@ impl<'de> Deserialize<'de> for PoolSpec {
             breaker,
             failure_options,
             hosts,
+            extensions,
         })
     }
 }

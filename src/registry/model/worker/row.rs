@@ -14,6 +14,7 @@ use super::{
 use crate::id::{AgentId, JobId, SecretHash, SessionId, Token, WorkerId};
 use crate::model::failure_policy::{MissedThresholds, NoRetryReason};
 use crate::model::lease::{Declaration, Lease};
+use crate::store::extensions::{Extensions, extension_fields};
 use crate::time::{LogTime, Moment, Stamp};
 
 /// The details of a worker that is in Maintenance.
@@ -150,6 +151,14 @@ pub struct Worker {
     pub last_return: Token,
     /// The most recent ended lease, which is kept to tell a late caller how it ended.
     pub last_lease: Option<Box<EndedLease>>,
+    /// The fields that were added after release 0.4.0.
+    #[serde(default)]
+    pub extensions: Extensions<WorkerExtensions>,
+}
+
+extension_fields! {
+    /// The fields that [`Worker`] has gained.
+    WorkerExtensions {}
 }
 
 /// A summary of a worker's most recent ended lease.
