@@ -172,7 +172,7 @@ mod tests {
     type Row<T> = (u8, Extensions<T>);
 
     fn row(count: u8, name: &str) -> Row<Later> {
-        let mut extensions = Extensions::default();
+        let mut extensions = Extensions::<Later>::default();
         extensions.edit(|fields| *fields = Later { count, name: name.into() });
         (9, extensions)
     }
