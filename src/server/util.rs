@@ -6,4 +6,5 @@ pub(crate) mod incremental_sync;
 pub(crate) mod message_budget;
 pub(crate) mod method;
 pub(crate) mod ring;
+pub(crate) mod rocksdb_format;
 pub(crate) mod ticks;

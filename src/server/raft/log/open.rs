@@ -45,6 +45,7 @@ use super::{seal, spare};
 use crate::raft::rocksdb_log_scan::{HangingRecord, find_hanging_record};
 use crate::raft::types::{Entry, Identity, LogId, StoreId, Vote};
 use crate::util::incremental_sync::with_incremental_sync;
+use crate::util::rocksdb_format::base_options;
 
 mod limits {
     /// The maximum size of one of RocksDB's diagnostic log files. It is enough for several days of output.
@@ -318,14 +319,13 @@ fn replay_batches(db: &DB, batches: &NumberedBatches) -> Result<(), Problem> {
 }
 
 fn database_options(options: &LogOptions) -> Options {
-    let mut settings = Options::default();
+    let mut settings = base_options();
     settings.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     settings.set_track_and_verify_wals_in_manifest(true);
     settings.set_write_buffer_size(options.write_buffer);
     settings.set_max_write_buffer_number(limits::MAX_WRITE_BUFFERS);
     settings.set_level_zero_file_num_compaction_trigger(limits::STARTUP_COMPACTION_TRIGGER);
     settings.set_max_background_jobs(limits::MAX_BACKGROUND_JOBS);
-    settings.set_compression_type(rocksdb::DBCompressionType::None);
     settings.set_max_log_file_size(limits::MAX_INFO_LOG_BYTES);
     settings.set_keep_log_file_num(limits::MAX_INFO_LOGS);
     settings.set_stats_dump_period_sec(0);

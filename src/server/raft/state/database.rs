@@ -10,12 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use remuda_registry::{Changes, LoadError, State, StateLoader};
-use rocksdb::{DB, DBCompressionType, Options, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{DB, Options, ReadOptions, WriteBatch, WriteOptions};
 
 use super::record::{APPLIED_KEY, AppliedRecord, IDENTITY_KEY, SERVER_TAG, decode_identity, encode_identity};
 use crate::raft::rocksdb_log_scan::find_hanging_record;
 use crate::raft::types::Identity;
 use crate::util::incremental_sync::with_incremental_sync;
+use crate::util::rocksdb_format::base_options;
 
 /// The readahead size for full scans. It fetches hundreds of rows per read instead of a few.
 const READAHEAD_BYTES: usize = 1 << 20;
@@ -239,7 +240,7 @@ fn write_options_without_wal() -> WriteOptions {
 }
 
 fn options() -> Options {
-    let mut options = Options::default();
+    let mut options = base_options();
     // Rows are small and rewritten often: a few large buffers absorb most rewrites before they reach a file.
     options.set_write_buffer_size(32 << 20);
     options.set_max_write_buffer_number(3);
@@ -249,7 +250,6 @@ fn options() -> Options {
     options.set_max_background_jobs(2);
     // Only the state machine writes, and RocksDB uses insertion hints only with a single writer.
     options.set_allow_concurrent_memtable_write(false);
-    options.set_compression_type(DBCompressionType::None);
     options.set_max_open_files(256);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(4 << 20);
