@@ -13,5 +13,5 @@ jobs:
   test:
     uses: ./.github/workflows/run-as-root.yml
     with:
-      command: .ci/run && make test-deployments
+      command: REMUDA_ROCKSDB=prebuilt .ci/run && make test-deployments
       timeout-minutes: 120

@@ -34,7 +34,7 @@ jobs:
           path: |
             ~/.cache/remuda
             ~/.cargo/registry
-          key: remuda-${{ runner.os }}-${{ hashFiles('Cargo.lock', 'tests/releases', '.ci/deps', '.ci/native') }}
+          key: remuda-${{ runner.os }}-${{ hashFiles('Cargo.lock', 'tests/releases', '.ci/deps', '.ci/native', '.ci/prebuilt-rocksdb') }}
           restore-keys: remuda-${{ runner.os }}-
       - name: Run the command
         env:

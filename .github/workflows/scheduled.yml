@@ -1,4 +1,5 @@
-# Runs the long tests, the deployment tests and the API check, and audits the dependencies, once a week and on request.
+# Runs the long tests, the tests with RocksDB compiled from source, the deployment tests and the API check, and audits the
+# dependencies, once a week and on request.
 name: scheduled
 on:
   schedule:
@@ -12,6 +13,12 @@ jobs:
     with:
       command: make test-long
       timeout-minutes: 300
+  rocksdb-from-source:
+    uses: ./.github/workflows/run-as-root.yml
+    with:
+      # Without the cached libraries, so that RocksDB is really compiled.
+      command: rm -rf ~/.cache/remuda/native && REMUDA_ROCKSDB=source .ci/run
+      timeout-minutes: 150
   kubernetes:
     uses: ./.github/workflows/run-as-root.yml
     with:

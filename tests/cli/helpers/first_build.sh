@@ -11,10 +11,11 @@ enter_clone() {
 [ "$1" != metadata ] || printf '{"manifest_path":"%s"}\n' "$HOME"/crates/*/Cargo.toml
 END
   chmod +x ~/bin/cargo
-  unset ROCKSDB_COMPILE ROCKSDB_LIB_DIR CC CXX
+  unset ROCKSDB_COMPILE ROCKSDB_LIB_DIR REMUDA_ROCKSDB CC CXX
   HOME="$HOME/John's home"
 
-  local rocksdb=librocksdb-sys-1 jemalloc=tikv-jemalloc-sys-1+2
+  # No prebuilt RocksDB has this version, so nothing is downloaded.
+  local rocksdb=librocksdb-sys-1+0 jemalloc=tikv-jemalloc-sys-1+2
   stub $rocksdb/Cargo.toml
   stub $rocksdb/rocksdb_lib_sources.txt a.cc b.cc util/build_version.cc
   stub $rocksdb/rocksdb/a.cc 'int a() { return sizeof(std::uint64_t); }'
@@ -29,4 +30,4 @@ END
   mkdir -p ~/'my "clone"/.ci' && cd ~/'my "clone"' && restore_clone || exit
 }
 
-restore_clone() { cp "$REPOSITORY/.ci/native" .ci && cp "$REPOSITORY/Cargo.lock" .; }
+restore_clone() { cp "$REPOSITORY"/.ci/{native,prebuilt-rocksdb} .ci && cp "$REPOSITORY/Cargo.lock" .; }
