@@ -76,7 +76,7 @@ reference: deps
 golden:
 	REMUDA_WRITE_GOLDEN=1 cargo test --test properties golden
 
-## Install the build dependencies and compile RocksDB
+## Install the build dependencies, and download or compile RocksDB (REMUDA_ROCKSDB=source or prebuilt)
 deps:
 	@.ci/deps
 
@@ -281,9 +281,9 @@ bench-delete:
 ##@ Packaging
 
 ## Build a Debian package and a tar archive (EXECUTABLES=DIR packs existing executables)
-package:
+package: $(if $(EXECUTABLES),,deps)
 	.ci/deps package
-	$(if $(EXECUTABLES),,cargo build --release --bin remuda --bin remuda-supervisor)
+	$(if $(EXECUTABLES),,cargo build --release --bin remuda --bin remuda-supervisor --bin remuda-demo)
 	packaging/build "$(or $(EXECUTABLES),$(TARGET)/release)" "$(TARGET)/package"
 
 ## Build profile-guided executables in target/optimized; takes half an hour

@@ -136,7 +136,7 @@ pub(crate) fn beside_me(name: &str) -> Result<PathBuf> {
     let current_exe = std::env::current_exe()?;
     let path = current_exe.parent().context("an executable has a folder")?.join(name);
     if !path.exists() {
-        bail!("{} is missing; build it with `cargo build --workspace --bins`", path.display());
+        bail!("{} is missing; unpack the whole archive, or run `cargo build --workspace --bins`", path.display());
     }
     Ok(path)
 }

@@ -269,13 +269,21 @@ fn format_states(changes: &[&Event]) -> String {
     names.collect::<Vec<_>>().join(" -> ")
 }
 
+/// Returns the command that starts `executable` from the current directory.
+fn command_for(executable: &Path) -> Result<String> {
+    let path = executable.strip_prefix(std::env::current_dir()?).unwrap_or(executable);
+    // A shell would look up a bare file name in `PATH`.
+    let prefix = if path.components().count() == 1 { "./" } else { "" };
+    Ok(format!("{prefix}{}", path.display()))
+}
+
 fn print_next_steps() -> Result<()> {
-    let executable = crate::cluster::beside_me("remuda")?;
-    let remuda = executable.strip_prefix(std::env::current_dir()?).unwrap_or(&executable).display();
+    let remuda = command_for(&crate::cluster::beside_me("remuda")?)?;
+    let demo = command_for(&std::env::current_exe()?)?;
     let steps = [
         (format!("{remuda} dev"), "start a cluster of your own"),
         (format!("{remuda} run -- uname -a"), "run a job on it, from a second terminal"),
-        ("make demo VERBOSE=1".to_owned(), "repeat this demo with every return, event and check"),
+        (format!("{demo} --verbose"), "repeat this demo with every return, event and check"),
     ];
     let width = steps.iter().map(|(command, _)| command.len()).max().unwrap_or_default();
     println!("\nNext:");
