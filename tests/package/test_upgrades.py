@@ -9,13 +9,13 @@ import pytest
 from containers import USER, Container, find_package
 from deployment import AGENT, INSTALLATION, Deployment, maintenance
 
-RELEASES = ["0.2.0", "0.3.0"]
+RELEASES = ["0.2.0", "0.3.0", "0.4.0"]
 
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_upgrade_and_rollback_keep_settings_and_jobs(cleanup: ExitStack, release: str) -> None:
     cluster = Deployment(cleanup, release=release)
-    # The earlier releases lack the flags that make the installation repeatable.
+    # Releases before 0.4.0 lack the flags that make the installation repeatable.
     cluster.set_up(re.sub(r" --(if-missing|replace)", "", INSTALLATION))
     cluster.wait_until_healthy()
     edited = cluster.replicas[1]

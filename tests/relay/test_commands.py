@@ -91,7 +91,7 @@ def test_commands_work_through_one_address(cluster, tmp_path, endpoint):
                 assert worker.run(["cat", "input"], capture_output=True).stdout == b"hello\n"
 
 
-@pytest.mark.parametrize("release", ["00c7b759", "382ab7a2", "deefe304", "bf958dff"])
+@pytest.mark.parametrize("release", ["00c7b759", "382ab7a2", "deefe304", "bf958dff", "baf826c1"])
 def test_released_agents_need_no_change(cluster, release):
     releases = Path(__file__).parents[2] / ".ci/releases"
     found = subprocess.run([releases, "find", release], capture_output=True, text=True, check=False)

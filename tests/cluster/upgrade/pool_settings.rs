@@ -25,7 +25,7 @@ async fn settings(terminal: &Terminal, pool: &str) -> Result<Value> {
 
 #[test]
 fn apply_of_an_earlier_release_keeps_the_settings_that_it_does_not_know() {
-    let programs = releases::all().into_iter().filter_map(|release| release.program());
+    let programs = releases::before("0.4.0").into_iter().filter_map(|release| release.program());
     with_each(programs, async |old_program| {
         let set = start(program::path(), None).await?;
         let new = Terminal::with(program::path(), set.ports.client(1), set.directory())?;
@@ -60,6 +60,30 @@ fn apply_of_an_earlier_release_keeps_the_settings_that_it_does_not_know() {
 
         apply(&new, set.directory(), NO_SETTING).await?;
         ensure!(settings(&new, "both").await? == defaults, "the current release must reset every setting");
+        Ok(())
+    });
+}
+
+/// Unlike earlier releases, this one tells the cluster which settings it knows.
+#[test]
+fn apply_of_release_0_4_0_keeps_what_it_exported_and_resets_what_a_file_omits() {
+    with_each(releases::program_of("0.4.0").into_iter(), async |old_program| {
+        let set = start(program::path(), None).await?;
+        let new = Terminal::with(program::path(), set.ports.client(1), set.directory())?;
+        let old = Terminal::with(old_program, set.ports.client(1), set.directory())?;
+        let defaults = settings(&new, "both").await?;
+
+        apply(&new, set.directory(), EVERY_SETTING).await?;
+        let mut with_edit = settings(&new, "both").await?;
+        with_edit["maxUses"] = "7".into();
+        let exported = old.ok(&["pool", "get", "both", "--toml"]).await?;
+        let edited = exported.replace(NO_SETTING, &format!("{NO_SETTING}max_uses = 7\n"));
+
+        for (file, expected) in [(edited.as_str(), with_edit), (NO_SETTING, defaults)] {
+            apply(&old, set.directory(), file).await?;
+            let after = settings(&new, "both").await?;
+            ensure!(after == expected, "applying\n{file}\ngave {after} instead of {expected}");
+        }
         Ok(())
     });
 }

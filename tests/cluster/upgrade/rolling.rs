@@ -220,6 +220,45 @@ fn replica_can_be_downgraded_to_the_releases_before_the_last() {
     on_releases(&releases[..releases.len() - 1], upgrade_and_roll_back);
 }
 
+/// Everything that an upgraded leader writes before `finish-upgrade` must be readable by the last release, including
+/// what a higher feature level would store differently.
+#[test]
+fn whole_cluster_can_be_rolled_back_to_the_last_release() {
+    on_release(&releases::all().pop().expect("there is an earlier release"), async |cluster, earlier| {
+        for replica in upgrade_order(cluster).await? {
+            replace(cluster, replica, program::path(), earlier).await?;
+        }
+
+        let new = Terminal::of(cluster)?;
+        new.ok(&["pool", "create", "later", "--set", "cleaning.timeout=10m"]).await?;
+        let key = cluster.acquire().await?;
+        let worker = key.worker.to_string();
+        let report = ["return", &worker, "--job", key.job.as_str(), "--no-wait"];
+        new.ok(&["worker", "maintenance", &worker]).await?;
+        new.ok(&[&report[..], &["--outcome", "broken"]].concat()).await?;
+        let is_in_maintenance = async |terminal: &Terminal| {
+            anyhow::Ok(terminal.json(&["worker", "get", &worker]).await?["worker"]["state"] == "STATE_MAINTENANCE")
+        };
+        until("Maintenance", limits::WAIT, async || Ok(is_in_maintenance(&new).await?.then_some(()))).await?;
+
+        for replica in upgrade_order(cluster).await? {
+            let mut process = cluster.replicas.remove(replica);
+            let restarted = restart(cluster, (replica, &mut process), earlier).await;
+            cluster.replicas.insert(replica, process);
+            restarted?;
+            cluster.wait_for_convergence().await?;
+        }
+
+        let old = Terminal::with(earlier, cluster.endpoints(), cluster.directory())?;
+        let pool = old.json(&["pool", "get", "later"]).await?;
+        ensure!(pool["pool"]["spec"]["cleaning"]["timeout"] == "600s", "{pool}");
+        ensure!(is_in_maintenance(&old).await?, "the worker has left Maintenance");
+        old.ok(&["worker", "resume", &worker]).await?;
+        cluster.all_available().await?;
+        cluster.acquire_and_return().await.map(drop)
+    });
+}
+
 #[test]
 fn upgrade_can_finish_without_a_dead_replica() {
     on_first_release(async |cluster, earlier| {

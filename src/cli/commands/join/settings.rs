@@ -33,6 +33,8 @@ const RELEASED_TEMPLATES: &[&str] = &[
     "d3a9f32cfaac965b", // agent.toml of 0.2.0
     "2a95888895fb9b1d", // server.toml of 0.3.0
     "4fa3f2f796c6f2ae", // agent.toml of 0.3.0
+    "5202c053b89ff02f", // server.toml of 0.4.0
+    "ce25e9b47a806322", // agent.toml of 0.4.0
 ];
 
 /// A daemon's settings file as it is before joining. `C` is the daemon's type for its settings.
