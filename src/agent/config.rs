@@ -177,7 +177,7 @@ remuda_daemon::settings! {
         /// use a certificate that the agent generates.
         insecure: bool = Form::Flag, Unset::Default("false");
         /// Maximum number of workers that are cleaned at the same time after their jobs. Additional workers wait their
-        /// turn. If the workers are in several pools, each pool leaves one of these slots to the others. A cleaning run
+        /// turn. One of these slots is reserved for each pool, so set this above the number of pools. A cleaning run
         /// fails if it waits for longer than its pool's `cleaning.queue_max`. One check of an idle worker can run in
         /// addition.
         max_parallel_cleans: u32 = PARALLEL_CLEANS_RANGE, Unset::Default("4");

@@ -1,8 +1,7 @@
 //! Limits how many workers are cleaned at once, and shares that limit among the agent's pools.
 //!
-//! If the agent serves several pools, each of them may use all slots but one, so that slow cleaning in one pool does
-//! not block the others. A run takes its pool's permit before it queues for a slot. With a single slot, the pools
-//! therefore take turns.
+//! One slot is reserved for each pool, so that slow cleaning in other pools cannot block it. Any pool may use the
+//! remaining slots. If there are more pools than slots, the limit still holds, and the pools take turns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,9 +11,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Limits how many cleaning runs an agent performs at once. Each run must hold one slot.
 #[derive(Debug)]
 pub struct CleaningSlots {
-    shared: Arc<Semaphore>,
-    /// Each pool's limit on concurrent cleaning runs. The map is empty if the agent has only one pool.
-    per_pool: BTreeMap<String, Arc<Semaphore>>,
+    /// The limit for all pools together.
+    total: Arc<Semaphore>,
+    /// The one slot that is reserved for each pool.
+    reserved: BTreeMap<String, Arc<Semaphore>>,
+    /// The slots that are not reserved for any pool.
+    unreserved: Arc<Semaphore>,
     /// An extra slot for the health checks of idle workers, so that they do not queue behind the cleaning of returned
     /// workers.
     idle_check: Arc<Semaphore>,
@@ -33,21 +35,35 @@ impl CleaningSlots {
     pub fn new<'a>(limit: usize, pools: impl IntoIterator<Item = &'a str>) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         let pools: BTreeSet<&str> = pools.into_iter().collect();
-        let share = limit.saturating_sub(1).max(1);
-        let limited = pools.iter().filter(|_| pools.len() > 1);
-        let per_pool = limited.map(|pool| ((*pool).to_owned(), semaphore(share))).collect();
-        Self { shared: semaphore(limit), per_pool, idle_check: semaphore(1) }
+        if pools.len() > 1 && pools.len() >= limit {
+            tracing::warn!(
+                pools = pools.len(),
+                max_parallel_cleans = limit,
+                "each pool can clean only one worker at a time; set max_parallel_cleans above the number of pools"
+            );
+        }
+
+        Self {
+            total: semaphore(limit),
+            reserved: pools.iter().map(|pool| ((*pool).to_owned(), semaphore(1))).collect(),
+            unreserved: semaphore(limit.saturating_sub(pools.len())),
+            idle_check: semaphore(1),
+        }
     }
 
     /// Waits until the concurrency limits allow a worker in `pool` to be cleaned. A health check of an idle worker
     /// (`is_idle_check`) may also use an extra slot that is reserved for such checks.
     pub(super) async fn acquire(&self, pool: &str, is_idle_check: bool) -> CleaningSlot {
         let ordinary = async {
-            let pool = match self.per_pool.get(pool) {
-                Some(limit) => Some(permit(limit).await),
+            let pool = match self.reserved.get(pool) {
+                Some(reserved) => Some(tokio::select! {
+                    biased;
+                    slot = permit(reserved) => slot,
+                    slot = permit(&self.unreserved) => slot,
+                }),
                 None => None,
             };
-            CleaningSlot { _slot: permit(&self.shared).await, _pool: pool }
+            CleaningSlot { _slot: permit(&self.total).await, _pool: pool }
         };
         tokio::select! {
             slot = ordinary => slot,
@@ -94,5 +110,15 @@ mod tests {
         assert!(slow.as_mut().now_or_never().is_none(), "it asked first, but its pool has just had a turn");
         assert!(fast.as_mut().now_or_never().is_some());
         assert!(slow.as_mut().now_or_never().is_some());
+    }
+
+    #[test]
+    fn every_pool_has_a_slot_while_the_others_hang() {
+        for (limit, expected) in [(8, [6, 1, 1]), (4, [2, 1, 1]), (3, [1, 1, 1]), (2, [1, 1, 0])] {
+            let pools = ["first", "second", "third"];
+            let slots = CleaningSlots::new(limit, pools);
+            let taken = pools.map(|pool| take_all(&slots, pool));
+            assert_eq!(taken.each_ref().map(Vec::len), expected, "with {limit} slots");
+        }
     }
 }
