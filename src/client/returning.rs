@@ -128,8 +128,21 @@ impl Client {
         outcome: JobOutcome,
         exit_code: Option<u8>,
     ) -> Result<String, WorkerReturnError> {
-        let exit_code = exit_code.map(u32::from);
-        self.send_return(key, v1::ReturnWorkerRequest { exit_code, ..return_request(key, outcome) }).await
+        self.begin_return_with_exit_status(key, outcome, exit_code.map(u32::from)).await
+    }
+
+    /// Gives a worker back like [`Client::begin_return_with_exit_code`], but also accepts a status above 255, as on
+    /// Windows. The cluster records such a status as a failure, without its number.
+    ///
+    /// # Errors
+    /// See [`WorkerReturnError`]. Replicas before release 0.5.0 refuse a status above 255.
+    pub async fn begin_return_with_exit_status(
+        &self,
+        key: &LeaseKey,
+        outcome: JobOutcome,
+        status: Option<u32>,
+    ) -> Result<String, WorkerReturnError> {
+        self.send_return(key, v1::ReturnWorkerRequest { exit_code: status, ..return_request(key, outcome) }).await
     }
 
     /// Gives back a worker on which nothing was started. Like [`Client::begin_return`], this ends the lease without

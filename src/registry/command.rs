@@ -362,6 +362,8 @@ impl Command {
             Self::CreateAccount(account) | Self::CreateTeamAccount { account, .. } if account.role == Role::Hosts => {
                 limits::HOSTS_LEVEL
             }
+            Self::BeginReturn { outcome: JobOutcome::FailedDoNotReuse, .. } => limits::LARGE_EXIT_STATUS_LEVEL,
+            Self::ReturnJob(job) if job.outcome == JobOutcome::FailedDoNotReuse => limits::LARGE_EXIT_STATUS_LEVEL,
             Self::ReturnJob(_) => limits::SCHEDULERS_LEVEL,
             Self::OpenSession(open) if open.endpoint.is_empty() => limits::SCHEDULERS_LEVEL,
             Self::CreateTeamAccount { .. } => limits::CACHES_LEVEL,

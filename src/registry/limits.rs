@@ -140,6 +140,8 @@ pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
 /// The feature level from which an operator can make an action on a worker apply only while a specific lease still
 /// holds that worker. Release 0.1.0 cannot decode such a command.
 pub const LEASE_ORDERS_LEVEL: u32 = 2;
+/// The feature level from which a job can both fail with an exit status above 255 and declare its worker not reusable.
+pub(crate) const LARGE_EXIT_STATUS_LEVEL: u32 = 7;
 /// The feature level that introduces accounts.
 pub const ACCOUNTS_LEVEL: u32 = 2;
 /// The feature level that introduces caches, the preference for workers with a job's cache, and teams for accounts.

@@ -328,9 +328,9 @@ pub(crate) struct ReturnArgs {
     #[arg(long, default_value = "success", ignore_case = true)]
     pub(crate) outcome: OutcomeArg,
     /// Exit status of the job, or 128 + N for signal N. The pool's faults.exit_codes setting can treat certain statuses
-    /// as a sign that the worker is broken
-    #[arg(long, value_name = "STATUS", value_parser = value_parsers::integer_parser::<u8>(0, 255))]
-    pub(crate) exit_code: Option<u8>,
+    /// as a sign that the worker is broken. A Windows status outside 0 to 255 is recorded as a plain failure
+    #[arg(long, value_name = "STATUS", allow_negative_numbers = true, value_parser = value_parsers::parse_exit_status)]
+    pub(crate) exit_code: Option<u32>,
     /// Exit as soon as the lease has ended, without waiting until the worker is clean
     #[arg(long)]
     pub(crate) no_wait: bool,

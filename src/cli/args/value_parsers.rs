@@ -42,6 +42,12 @@ pub(crate) fn integer_parser<T: TryFrom<u64>>(
     }
 }
 
+/// Parses a 32-bit exit status. The shells of Windows print the status of a crash as a negative number.
+pub(crate) fn parse_exit_status(text: &str) -> Result<u32, String> {
+    let status = text.parse().or_else(|_| text.parse().map(i32::cast_unsigned));
+    status.map_err(|_| format!("must be a whole number from {} to {}", i32::MIN, u32::MAX))
+}
+
 /// Parses an `ip:port` to listen on.
 pub(crate) fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| with_bracket_hint("must be an address of the form ip:port".to_owned(), text))

@@ -28,6 +28,9 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
         Some((worker, job)) => return_by_job(&client, worker, job, &args).await?,
         None => return_from_lease_file(&client, &args).await?,
     };
+    if let Some(status) = args.exit_code.filter(|status| u8::try_from(*status).is_err()) {
+        print_note(format_args!("remuda: status {status} is above 255, so it counts as a failure without a number"));
+    }
 
     if args.no_wait {
         begun.report_without_waiting(&client, context.output).await
@@ -76,7 +79,7 @@ async fn return_from_lease_file(client: &Client, args: &ReturnArgs) -> Result<Be
         return Ok(BegunReturn { worker: key.worker, name, holder: Holder::LocalCommand });
     }
 
-    let begun = client.begin_return_with_exit_code(&key, job_outcome(args.outcome), args.exit_code).await;
+    let begun = client.begin_return_with_exit_status(&key, job_outcome(args.outcome), args.exit_code).await;
     if begun.is_ok() || matches!(begun, Err(WorkerReturnError::Stale(_))) {
         // The removal of the inherited file tells `remuda acquire` that its command may continue.
         inherited.iter().chain([&path]).for_each(|file| lease_file::remove_or_archive(file, &key));
@@ -115,7 +118,7 @@ fn is_unsupported(error: &Error) -> bool {
 fn return_options(args: &ReturnArgs) -> ReturnOptions {
     ReturnOptions::default()
         .outcome(job_outcome(args.outcome))
-        .exit_code(args.exit_code)
+        .exit_status(args.exit_code)
         .epoch(args.epoch)
         .work_stopped(args.work_stopped)
         .no_wait()

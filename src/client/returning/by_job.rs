@@ -21,7 +21,7 @@ use crate::retry::CallOptions;
 #[must_use]
 pub struct ReturnOptions {
     outcome: JobOutcome,
-    exit_code: Option<u8>,
+    exit_code: Option<u32>,
     epoch: Option<u64>,
     work_stopped: bool,
     wait: Option<Duration>,
@@ -42,7 +42,12 @@ impl ReturnOptions {
 
     /// Reports the job's exit code, as [`Client::begin_return_with_exit_code`] does.
     pub fn exit_code(self, exit_code: impl Into<Option<u8>>) -> Self {
-        Self { exit_code: exit_code.into(), ..self }
+        self.exit_status(exit_code.into().map(u32::from))
+    }
+
+    /// Reports an exit status that may exceed 255, as [`Client::begin_return_with_exit_status`] does.
+    pub fn exit_status(self, status: impl Into<Option<u32>>) -> Self {
+        Self { exit_code: status.into(), ..self }
     }
 
     /// Makes the call end only the lease with this epoch (fencing token). Otherwise it applies to the worker's latest
@@ -110,7 +115,7 @@ impl Client {
             worker: worker.to_string(),
             job_id: job.to_string(),
             outcome: options.outcome.into(),
-            exit_code: options.exit_code.map(u32::from),
+            exit_code: options.exit_code,
             epoch,
             work_stopped: options.work_stopped,
             wait: None,

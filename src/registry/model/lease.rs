@@ -67,6 +67,9 @@ pub enum JobOutcome {
     /// The holder started nothing, so the lease counts neither for nor against the worker. Requires
     /// [`AVAILABILITY_LEVEL`](crate::limits::AVAILABILITY_LEVEL).
     NotStarted,
+    /// The worker must not be used again, and the job failed with an exit status that is too large to be stored.
+    /// Requires feature level 7.
+    FailedDoNotReuse,
 }
 
 /// A statement by a job or its holder that the worker is unfit for further use. Later variants take precedence over
@@ -85,7 +88,7 @@ impl JobOutcome {
         match self {
             Self::Success | Self::Failure | Self::NotStarted => None,
             Self::Broken => Some(Declaration::Broken),
-            Self::DoNotReuse => Some(Declaration::DoNotReuse),
+            Self::DoNotReuse | Self::FailedDoNotReuse => Some(Declaration::DoNotReuse),
         }
     }
 
@@ -95,6 +98,7 @@ impl JobOutcome {
     pub fn and(self, declared: Option<Declaration>) -> Self {
         match self.declares().max(declared) {
             None => self,
+            Some(Declaration::DoNotReuse) if self == Self::FailedDoNotReuse => self,
             Some(Declaration::DoNotReuse) => Self::DoNotReuse,
             Some(Declaration::Broken) => Self::Broken,
         }

@@ -152,7 +152,7 @@ fn cancel_acquire_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse
 ///
 /// `not_started` is applied after the request's deduplication mark has been computed, so that a retry is recognized by
 /// every release and at every feature level.
-fn return_worker_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Violations> {
+fn return_worker_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Failure> {
     let mut proposal =
         build_registry_request("ReturnWorker", request.request.as_ref(), return_worker_from_proto(request))?;
     if request.not_started
@@ -161,6 +161,8 @@ fn return_worker_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) 
     {
         *outcome = JobOutcome::NotStarted;
     }
+
+    replica.check_level(&proposal.command)?;
     Ok(proposal)
 }
 

@@ -117,7 +117,7 @@ pub fn return_worker_from_proto(request: &v1::ReturnWorkerRequest) -> Result<Com
     let epoch = epoch_from_proto(&mut found, "epoch", request.epoch);
     let secret = found.secret("secret", &request.secret);
     let outcome = outcome_from_proto(&mut found, request.outcome);
-    let exit_code = exit_code_from_proto(&mut found, request.exit_code);
+    let (outcome, exit_code) = with_exit_status(outcome, request.exit_code);
     let reports_a_job = request.exit_code.is_some() || outcome.declares().is_some();
     let contradiction = "cannot be combined with `exit_code`, BROKEN or DO_NOT_REUSE";
     found.require(!(request.not_started && reports_a_job), "not_started", contradiction);
@@ -134,7 +134,7 @@ pub fn return_to_pool_from_proto(request: &v1::ReturnWorkerToPoolRequest) -> Res
     let worker = found.take("worker", name::worker(&request.worker));
     job_id_from_proto(&mut found, "job_id", &request.job_id);
     let outcome = outcome_from_proto(&mut found, request.outcome);
-    let exit_code = exit_code_from_proto(&mut found, request.exit_code);
+    let (outcome, exit_code) = with_exit_status(outcome, request.exit_code);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let wait = found.duration("wait", request.wait.as_ref()).unwrap_or_default();
     found.require(wait <= MAX_RETURN_WAIT, "wait", "must be at most ten minutes");
@@ -157,10 +157,17 @@ fn outcome_from_proto(violations: &mut Violations, outcome: i32) -> JobOutcome {
     }
 }
 
-fn exit_code_from_proto(violations: &mut Violations, exit_code: Option<u32>) -> Option<u8> {
-    let exit_code = u8::try_from(exit_code?);
-    violations.require(exit_code.is_ok(), "exit_code", "must be at most 255");
-    exit_code.ok()
+/// Returns the outcome and the exit code to store for a job that ended with `status`.
+///
+/// The registry stores one byte. A larger status, such as that of a crash on Windows, becomes a failure without a code.
+/// Truncating it could turn it into success, or into an entry of `faults.exit_codes`.
+fn with_exit_status(outcome: JobOutcome, status: Option<u32>) -> (JobOutcome, Option<u8>) {
+    match (outcome, status.map(u8::try_from).transpose()) {
+        (_, Ok(exit_code)) => (outcome, exit_code),
+        (JobOutcome::Success, Err(_)) => (JobOutcome::Failure, None),
+        (JobOutcome::DoNotReuse, Err(_)) => (JobOutcome::FailedDoNotReuse, None),
+        (_, Err(_)) => (outcome, None),
+    }
 }
 
 /// Validates a `CancelAcquire` request and converts it to a registry command.
@@ -181,7 +188,7 @@ pub const fn job_outcome_to_proto(outcome: JobOutcome) -> v1::JobOutcome {
         JobOutcome::Success => v1::JobOutcome::Success,
         JobOutcome::Failure => v1::JobOutcome::Failure,
         JobOutcome::Broken => v1::JobOutcome::Broken,
-        JobOutcome::DoNotReuse => v1::JobOutcome::DoNotReuse,
+        JobOutcome::DoNotReuse | JobOutcome::FailedDoNotReuse => v1::JobOutcome::DoNotReuse,
         JobOutcome::NotStarted => v1::JobOutcome::Unspecified,
     }
 }

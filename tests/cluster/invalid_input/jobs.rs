@@ -86,7 +86,7 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
         .refused("JOB_NOT_FOUND", &[("job_id", "another".into()), ("epoch", held.epoch.into())])
         .refused("JOB_NOT_FOUND", &[("epoch", (held.epoch + 1).into())])
         .bad("outcome", [99.into(), (-1).into()])
-        .bad("exit_code", [256.into()])
+        .any("exit_code", "a status above 255 is recorded as a failure")
         .invalid_duration("wait")
         .bad("wait", ["601s".into()])
         .actor(),

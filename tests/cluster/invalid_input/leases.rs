@@ -133,7 +133,7 @@ pub(super) fn return_worker(world: &Fixture) -> Method {
         .bad("secret", [Value::Null, bytes(&[1; 257])])
         .refused("STALE_LEASE", &[("secret", bytes(b"guessed"))])
         .bad("outcome", [99.into(), (-1).into()])
-        .bad("exit_code", [256.into(), u32::MAX.into()])
+        .any("exit_code", "a status above 255 is recorded as a failure")
         .any("not_started", "a flag; the wire crate tests what it cannot be combined with")
         .options(world)
 }

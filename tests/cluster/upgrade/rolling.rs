@@ -260,6 +260,32 @@ fn whole_cluster_can_be_rolled_back_to_the_last_release() {
 }
 
 #[test]
+fn large_exit_status_writes_nothing_that_release_0_4_0_cannot_read() {
+    let release = releases::all().into_iter().find(|release| release.name == "0.4.0").expect("the release is listed");
+    on_release(&release, async |cluster, earlier| {
+        let [upgraded, ..] = upgrade_order(cluster).await?;
+        replace(cluster, upgraded, program::path(), earlier).await?;
+        let terminal = Terminal::of(cluster)?;
+        terminal.ok(&["cluster", "transfer", "--to", &(upgraded + 1).to_string()]).await?;
+
+        let endpoint = cluster.endpoints().split(',').nth(upgraded).context("the replica's endpoint")?.to_owned();
+        let client = remuda_client::Client::fixed([endpoint])?;
+        let key = cluster.acquire().await?;
+        let status = Some(3_221_225_477);
+        let options = remuda_client::ReturnOptions::default().outcome(v1::JobOutcome::DoNotReuse).exit_status(status);
+        for result in [
+            client.begin_return_with_exit_status(&key, v1::JobOutcome::DoNotReuse, status).await.map(drop),
+            client.return_worker_by_job(&key.worker, &key.job, options).await.map(drop),
+        ] {
+            ensure!(format!("{result:?}").contains("UPGRADE_UNFINISHED"), "{result:?}");
+        }
+
+        client.begin_return_with_exit_status(&key, v1::JobOutcome::Failure, status).await?;
+        cluster.wait_for_convergence().await
+    });
+}
+
+#[test]
 fn upgrade_can_finish_without_a_dead_replica() {
     on_first_release(async |cluster, earlier| {
         let [gone, second, leader] = upgrade_order(cluster).await?;

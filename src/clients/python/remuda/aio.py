@@ -304,7 +304,8 @@ class Client:
         """Return a worker, such as `ci/w-1`, if it is busy with `job`. The caller must be allowed to stop that job.
 
         `outcome` is as for `Worker.give_back`. It defaults to `failure` if `exit_code` is nonzero, and otherwise to
-        `success`. A negative `exit_code` stands for a signal, as in `subprocess`.
+        `success`. A negative `exit_code` stands for a signal, as in `subprocess`. A status above 255, as on Windows, is
+        recorded as a failure without its number.
 
         Without `epoch`, this returns the worker's latest job with that id. Pass the lease's epoch if job ids are reused,
         so that a late or repeated call cannot end another job.

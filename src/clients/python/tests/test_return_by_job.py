@@ -89,3 +89,14 @@ def test_invalid_argument_sends_nothing(argument):
         with pytest.raises((remuda.Error, TypeError, ValueError)):
             client.return_worker_to_pool(**{"worker": WORKER, "job": "build", **argument})
     assert not replica.requests
+
+
+@pytest.mark.parametrize("status", [3221225477, -1073741819, 256])
+def test_a_windows_status_is_a_failure(cluster, status: int) -> None:
+    client = cluster.client
+    job = uuid.uuid4().hex
+    with client.lease(job=job, wait=60) as worker:
+        client.return_worker_to_pool(worker.name, job, exit_code=status, wait=60)
+
+    (ended,) = client.call(ListEndedJobsRequest(parent=worker.name, job_id=job), ListEndedJobsResponse).jobs
+    assert (ended.state, ended.HasField("exit_code")) == (Job.STATE_FAILED, False)

@@ -125,7 +125,10 @@ async fn propose(
     command: ReturnJob,
     deadline: Instant,
 ) -> Result<(Revision, Option<Token>), Failure> {
-    match replica.propose(Request::unmarked(Command::ReturnJob(Box::new(command))), deadline).await {
+    let command = Command::ReturnJob(Box::new(command));
+    replica.check_level(&command)?;
+
+    match replica.propose(Request::unmarked(command), deadline).await {
         Ok(done) => match done.outcome {
             Outcome::ReturnBegun { return_id, .. } => Ok((done.revision, Some(return_id))),
             other => Err(Failure::unexpected(&other)),

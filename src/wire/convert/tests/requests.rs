@@ -85,10 +85,10 @@ fn a_return_needs_epoch_and_secret() {
         assert_eq!(invalid_fields(lease::return_worker_from_proto(&contradiction)), ["not_started"]);
     }
 
-    let bad = v1::ReturnWorkerRequest { outcome: 9, exit_code: Some(256), ..Default::default() };
+    let bad = v1::ReturnWorkerRequest { outcome: 9, ..Default::default() };
     assert_eq!(
         invalid_fields(lease::return_worker_from_proto(&bad)),
-        ["epoch", "exit_code", "job_id", "outcome", "secret", "worker"]
+        ["epoch", "job_id", "outcome", "secret", "worker"]
     );
 }
 
