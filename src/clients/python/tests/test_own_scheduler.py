@@ -43,6 +43,7 @@ class Lab(Dev):
         # Only the ports differ from the reader's cluster.
         self.guide.shell(f"REMUDA_ENDPOINTS={','.join(self.endpoints)}")
         self.guide.run("account create scheduler")
+        self.guide.run("account create reporter")
         self.admin = self.connect("dev/admin.token")
         self.scheduler = self.connect("scheduler.token")
 
