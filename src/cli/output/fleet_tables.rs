@@ -111,7 +111,8 @@ impl Tabular for v1::GetWorkerHistoryResponse {
     fn table(&self) -> String {
         let row = |p: &v1::HistoryPart| {
             let about = if p.job_id.is_empty() { &p.return_name } else { &p.job_id };
-            vec![format_worker_state(p.state()), format_time(p.at), format_time(p.until), about.clone()]
+            let state = format_worker_state(p.state()) + if p.estimated { " (estimated)" } else { "" };
+            vec![state, format_time(p.at), format_time(p.until), about.clone()]
         };
         format_table(&["STATE", "SINCE", "UNTIL", "ABOUT"], self.parts.iter().map(row))
     }

@@ -1,13 +1,12 @@
-//! Reconstructs a worker's state history from the records of its returns. A return is the process of cleaning a worker
-//! and making it available again.
+//! Reconstructs a worker's state history from the events of its transitions.
 //!
-//! Each cleaning starts with an event that records the worker's previous state and how long it was in that state. Any
-//! gap between that state and the previous return is filled in from the result of that return.
+//! Events are not kept as long as the records of returns (the cleanings of a worker for reuse). The time before the
+//! oldest event is therefore estimated from those records.
 
 use remuda_registry::event::ReturnResult;
 use remuda_registry::row::ReturnRow;
 use remuda_registry::worker::{StateKind, TargetState};
-use remuda_registry::{JobId, Millis};
+use remuda_registry::{JobId, Millis, Revision};
 
 use super::timestamp;
 use super::worker::worker_state_to_proto;
@@ -35,7 +34,79 @@ pub struct PresentState {
     pub job: Option<JobId>,
 }
 
-/// Builds the sequence of states that a worker has been in, up to the present. `returns` must be ordered oldest first.
+/// A worker's move into a state, as its event records it.
+#[derive(Debug, Clone)]
+pub struct Transition {
+    /// The revision of the event.
+    pub revision: Revision,
+    /// The time of the event, in milliseconds on the leader's wall clock.
+    pub wall_ms: u64,
+    /// The previous state and its duration, or `None` for a new worker.
+    pub before: Option<(StateKind, Millis)>,
+    /// The new state.
+    pub state: StateKind,
+    /// The job whose lease begins or ends.
+    pub job: Option<JobId>,
+    /// The resource name of the return that begins, or empty if the new state is not Cleaning.
+    pub return_name: String,
+}
+
+/// Builds a worker's history from its latest `transitions`, which must have no gaps and lead to the `present` state.
+/// Earlier states are estimated from its `returns`. Both lists must be ordered oldest first.
+pub fn transitions_to_proto(
+    present: &PresentState,
+    transitions: &[Transition],
+    returns: &[ReturnRow],
+) -> Vec<v1::HistoryPart> {
+    let mut parts = match transitions.first() {
+        Some(oldest) => {
+            // If a new worker has earlier returns, they belong to a retired worker of the same name.
+            let (state, lasted) = oldest.before.unwrap_or((StateKind::Retired, Millis(0)));
+            let job = oldest.job.clone().filter(|_| state == StateKind::Busy);
+            let known = PresentState { state, since_ms: oldest.wall_ms.saturating_sub(lasted.0), job };
+            estimate_history(&known, oldest.revision, returns)
+        }
+        None => estimate_history(present, Revision(u64::MAX), returns),
+    };
+
+    for (index, transition) in transitions.iter().enumerate() {
+        let state = worker_state_to_proto(transition.state);
+        let at = timestamp(transition.wall_ms);
+        if let Some(last) = parts.last_mut() {
+            last.until = at;
+        }
+        // A clean worker usually passes through Ready in no time.
+        parts.pop_if(|last| last.at == last.until && last.job_id.is_empty() && last.return_name.is_empty());
+
+        // A job can be renamed, so its final name is used.
+        let job = transitions.get(index + 1).map_or(&present.job, |next| &next.job);
+        let job = job.as_ref().filter(|_| transition.state == StateKind::Busy);
+        parts.push(v1::HistoryPart {
+            state: state.into(),
+            at,
+            job_id: job.map(ToString::to_string).unwrap_or_default(),
+            return_name: transition.return_name.clone(),
+            ..Default::default()
+        });
+    }
+    parts
+}
+
+/// Estimates the history as it was just before `revision`, when the worker was in the `known` state.
+fn estimate_history(known: &PresentState, revision: Revision, returns: &[ReturnRow]) -> Vec<v1::HistoryPart> {
+    let earlier = returns.iter().filter(|row| row.began.revision < revision).map(|row| {
+        let end = row.end.clone().filter(|end| end.ended.revision < revision);
+        PastReturn { row: ReturnRow { end, ..row.clone() }, before: None }
+    });
+
+    let mut parts = worker_history_to_proto(known, &earlier.collect::<Vec<_>>());
+    for part in &mut parts {
+        part.estimated = part.until.is_some() && part.return_name.is_empty();
+    }
+    parts
+}
+
+/// Estimates the states that a worker has been in from its `returns`, which must be ordered oldest first.
 pub fn worker_history_to_proto(present: &PresentState, returns: &[PastReturn]) -> Vec<v1::HistoryPart> {
     let mut parts = Vec::new();
     // The state that the previous return left the worker in, and the time at which that return ended.
@@ -192,5 +263,36 @@ mod tests {
             "the end of the last period has not been read yet"
         );
         assert_eq!(history_intervals((Available, 5), &[]), [(Available, 5, 0)]);
+    }
+
+    #[test]
+    fn only_states_before_the_oldest_event_are_estimated() {
+        use v1::worker::State::{Available, Cleaning, Maintenance, Retired};
+        let returns = [past_return(100, Some((110, ReturnResult::Clean)), None).row];
+        let present = PresentState { state: StateKind::Retired, since_ms: 900, job: None };
+        let states = |transitions: &[Transition]| {
+            let parts = transitions_to_proto(&present, transitions, &returns);
+            assert!(parts.windows(2).all(|pair| pair[0].until == pair[1].at), "{parts:?} has a gap");
+            parts.iter().map(|part| (part.state(), part.estimated)).collect::<Vec<_>>()
+        };
+        let transition = |wall_ms, from, lasted, state| Transition {
+            revision: Revision(wall_ms),
+            wall_ms,
+            before: Some((from, Millis(lasted))),
+            state,
+            job: None,
+            return_name: String::new(),
+        };
+        let events = [
+            transition(500, StateKind::Available, 390, StateKind::Maintenance),
+            transition(900, StateKind::Maintenance, 400, StateKind::Retired),
+        ];
+
+        assert_eq!(states(&events), [(Cleaning, false), (Available, false), (Maintenance, false), (Retired, false)]);
+        assert_eq!(
+            states(&events[1..]),
+            [(Cleaning, false), (Available, true), (Maintenance, false), (Retired, false)]
+        );
+        assert_eq!(states(&[]), [(Cleaning, false), (Available, true), (Retired, false)]);
     }
 }
