@@ -9,6 +9,7 @@
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use remuda_wire::release;
 use remuda_wire::token::{AccessToken, HEADER};
 use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
@@ -98,12 +99,13 @@ pub(crate) fn task_token() -> Option<TokenHeader> {
     TASK_ACCESS_TOKEN.try_with(Clone::clone).ok().flatten()
 }
 
-/// Wraps `message` in a request that carries the client's access token.
+/// Wraps `message` in a request that carries the client's access token and names its release.
 ///
 /// Call this inside the closure that you pass to [`Client::call`](crate::Client::call). Anywhere else, the request
 /// carries no token.
 pub fn with_access_token<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
+    request.metadata_mut().insert(release::HEADER, AsciiMetadataValue::from_static(release::CURRENT));
     if let Some(token) = task_token() {
         request.metadata_mut().insert(HEADER, token);
     }

@@ -24,6 +24,8 @@ pub mod placeholders;
 pub mod reasons;
 #[doc(hidden)]
 pub mod redact;
+#[doc(hidden)]
+pub mod release;
 pub mod selector;
 pub mod share;
 pub mod state_reasons;

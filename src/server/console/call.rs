@@ -120,6 +120,7 @@ async fn send_grpc_request(
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
     headers.insert("grpc-timeout", HeaderValue::from_static(GRPC_TIMEOUT));
+    headers.insert(remuda_wire::release::HEADER, HeaderValue::from_static(remuda_wire::release::CURRENT));
     headers.extend(token.map(|token| (header::AUTHORIZATION, token)));
 
     let mut services = backend.services.clone();

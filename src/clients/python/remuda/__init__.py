@@ -6,6 +6,7 @@
 `remuda.aio` has the same for asyncio.
 """
 
+from remuda import _release
 from remuda._blocking import Client, Events, Process, Worker, Workers
 from remuda.errors import Error, Interrupted, JobKeyFenced, LeaseLost, NoAvailableWorker, Unavailable
 
@@ -24,6 +25,6 @@ __all__ = [
     "connect",
 ]
 
-__version__ = "0.5.0"
+__version__ = _release.VERSION
 
 connect = Client

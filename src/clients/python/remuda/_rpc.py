@@ -11,6 +11,7 @@ from grpc import ChannelConnectivity
 
 from remuda import _fork
 from remuda._connections import Link, check_process, closed_error
+from remuda._release import RELEASE_HEADER
 from remuda._tls import DIAGNOSIS_TIMEOUT, diagnose_tls_failure
 from remuda._token import Metadata
 from remuda.agent.v1 import execution_pb2
@@ -48,7 +49,7 @@ async def send(  # noqa: PLR0913
             on_send()
         method = link.channel.unary_unary(METHOD_PATHS[request.DESCRIPTOR.full_name], _encode, response_type.FromString)
         try:
-            call = _fork.protect(method(request, timeout=timeout, metadata=metadata))
+            call = _fork.protect(method(request, timeout=timeout, metadata=(*metadata, RELEASE_HEADER)))
             response = await call
             if response_headers is not None:
                 response_headers.update(cast("Metadata", tuple(await call.initial_metadata())))
@@ -79,7 +80,7 @@ class Stream(Generic[M]):
             method = link.channel.unary_stream(
                 METHOD_PATHS[request.DESCRIPTOR.full_name], _encode, response_type.FromString
             )
-            call = _fork.protect(method(request, metadata=metadata))
+            call = _fork.protect(method(request, metadata=(*metadata, RELEASE_HEADER)))
             link.connection.count_until_done(call)
         try:
             await asyncio.wait_for(call.wait_for_connection(), timeout)

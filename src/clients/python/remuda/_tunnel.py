@@ -11,6 +11,7 @@ import grpc
 from remuda import _fork, _rpc
 from remuda._cluster import Cluster
 from remuda._connections import Link
+from remuda._release import RELEASE_HEADER
 from remuda.agent.v1.execution_pb2 import LeaseProof
 from remuda.errors import DEADLINE_PASSED, UNREACHABLE, Error, Unavailable, from_rpc
 from remuda.v1.relay_pb2 import RelayToAgentRequest, RelayToAgentResponse
@@ -33,7 +34,7 @@ class Tunnel:
             RelayToAgentRequest.SerializeToString,
             RelayToAgentResponse.FromString,
         )
-        self._call = _fork.protect(method(metadata=cluster.token.metadata))
+        self._call = _fork.protect(method(metadata=(*cluster.token.metadata, RELEASE_HEADER)))
 
     @classmethod
     async def open(cls, cluster: Cluster, proof: LeaseProof) -> "Tunnel":

@@ -69,6 +69,7 @@ class Replica(grpc.GenericRpcHandler):
         """Create the server. `streams` limits the concurrent calls on each connection, which are unlimited by default."""
         self.requests = defaultdict(list)
         self.tokens = []
+        self.releases: set[str | None] = set()
         self.scripts = {
             "GetTime": [cluster_pb2.GetTimeResponse(header=HEADER)],
             "WhoAmI": [access_pb2.WhoAmIResponse(header=HEADER)],
@@ -114,6 +115,7 @@ class Replica(grpc.GenericRpcHandler):
         before = len(self.requests[name])
         self.requests[name].append(request)
         self.tokens.append(dict(context.invocation_metadata()).get("authorization"))
+        self.releases.add(dict(context.invocation_metadata()).get("remuda-release"))
         script = self.scripts[name]
         try:
             response = script(request, before) if callable(script) else script[min(before, len(script) - 1)]

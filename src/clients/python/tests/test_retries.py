@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from fake import HEADER, Refusal, Replica
 
-from remuda import Error, Unavailable, _cluster
+from remuda import Error, Unavailable, __version__, _cluster
 from remuda._cluster import CallOptions, Cluster
 from remuda._token import Token
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
@@ -137,6 +137,12 @@ def test_retries_start_quickly_only_in_an_election_and_slow_down_in_a_long_outag
     assert len(pauses) == 20
     assert (sum(pauses[:4]) < 0.041) == (reason == "NO_LEADER")
     assert all(0.1 <= pause <= 0.2 for pause in pauses[10:])
+
+
+def test_requests_name_the_release() -> None:
+    with Replica(ReturnWorker=[ReturnWorkerResponse(header=HEADER)]) as replica:
+        assert write(replica) is None
+    assert replica.releases == {__version__}
 
 
 def test_rejected_token_is_reloaded_from_its_file(tmp_path):
