@@ -24,6 +24,7 @@ pub mod log;
 pub mod needs;
 pub mod plan;
 pub mod pool;
+pub mod pool_settings;
 pub mod queue;
 pub mod request;
 pub mod returns;
@@ -31,7 +32,6 @@ pub mod root;
 pub mod sharing;
 mod step_parameters;
 mod timeouts;
-mod unmasked_update;
 pub mod worker;
 
 use std::collections::HashMap;

@@ -59,7 +59,7 @@ pub mod raft {
 }
 
 #[doc(hidden)]
-pub use remuda_registry::limits::{HOST_STATUS_LEVEL, HOSTS_LEVEL, UNREAD_RESULTS_MAX, class_limit};
+pub use remuda_registry::limits::{EXTENSIONS_LEVEL, HOST_STATUS_LEVEL, HOSTS_LEVEL, UNREAD_RESULTS_MAX, class_limit};
 pub use remuda_registry::sharing::MAKE_WAY_ACTOR;
 
 /// The encoded descriptors of `remuda.v1`, `remuda.agent.v1` and their imports, used for gRPC reflection and JSON

@@ -23,6 +23,7 @@ mod agent;
 mod client;
 mod cluster;
 mod faults;
+mod given_settings;
 mod guests;
 mod operators;
 mod pool_settings;

@@ -9,7 +9,7 @@ use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::worker::{RunStage, StateKind};
 use remuda_registry::{Command, Frame, LogTime, Millis, ReplicaId, Request, Revision, SecretHash, State, WorkerId};
-use remuda_wire::convert::{agent, duration, pool};
+use remuda_wire::convert::{agent, duration, pool, pool_settings};
 use remuda_wire::v1;
 
 use crate::pool_settings::{accept, draw};
@@ -18,7 +18,7 @@ use crate::rng::Rng;
 
 const SEEDS: u64 = 2_000;
 
-fn millis(duration: Option<prost_types::Duration>) -> Option<u64> {
+pub(crate) fn millis(duration: Option<prost_types::Duration>) -> Option<u64> {
     duration.map(|duration| std::time::Duration::try_from(duration).unwrap().as_millis().try_into().unwrap())
 }
 
@@ -189,6 +189,22 @@ fn follow_advice(settings: &mut v1::PoolSpec) -> u64 {
     changed
 }
 
+/// Creates a pool. If it cannot honor its grace period or its probes, it must warn, and the limits are then unset.
+fn accept_without_contradictions(settings: &mut v1::PoolSpec) -> Option<PoolSpec> {
+    let is_consistent =
+        |spec: &PoolSpec| spec.plan.has_time_for_probes() && spec.plan.steps[0].timeout > spec.cleaning.stop_grace;
+    let spec = accept(settings).ok()?;
+
+    if !is_consistent(&spec) {
+        assert!(!spec.warnings().is_empty(), "a contradiction was accepted silently");
+        settings.health.as_mut()?.check_timeout = None;
+        let cleaning = settings.cleaning.as_mut()?;
+        cleaning.timeout = None;
+        cleaning.steps.iter_mut().for_each(|step| step.timeout = None);
+    }
+    accept(settings).ok().filter(is_consistent)
+}
+
 /// Checks that writing the settings back, or updating an unrelated one, changes no timeout.
 fn check_updates_keep_timeouts(spec: &PoolSpec) {
     let shown = pool::pool_spec_to_proto(spec);
@@ -211,8 +227,9 @@ fn worker_within_each_stated_timeout_becomes_available() {
         let mut settings = draw(&mut Rng::new(seed));
         let checked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             corrected += follow_advice(&mut settings);
-            if let Ok(spec) = accept(&settings) {
+            if let Some(spec) = accept_without_contradictions(&mut settings) {
                 check_slowest_return(&settings, &spec);
+                check_slowest_return(&settings, &pool_settings::create(&settings, FEATURE_LEVEL).unwrap().spec);
                 check_updates_keep_timeouts(&spec);
                 accepted += 1;
             }

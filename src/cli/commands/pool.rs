@@ -12,6 +12,7 @@ use crate::commands::cluster::{self, CACHES_FEATURE_LEVEL};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::output::formatting::short_name;
+use crate::output::streams::print_note;
 use crate::output::{self, tables};
 use crate::{names, pool_spec};
 
@@ -29,6 +30,7 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
             let request = v1::GetPoolRequest { name: names::full_pool_name(&args.pool), read: None };
             let client = context.client()?;
             let answer = client.request(request).await?;
+            print_warnings(answer.pool.as_ref());
             if args.toml || output::is_interactive(format) {
                 let hosts =
                     crate::output::roots::describe_host_roots(&client, &answer.pool.clone().unwrap_or_default()).await;
@@ -99,6 +101,7 @@ async fn create_pool(context: &Context, args: &PoolWriteArgs, if_missing: bool) 
         }
         created => created?,
     };
+    print_warnings(created.pool.as_ref());
 
     let sentence = match args.dry_run {
         true => format_pool_file(created.pool.as_ref(), false, Vec::new()),
@@ -120,11 +123,7 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
 
     let mut before = None;
     if output::is_interactive(context.output) {
-        before = client
-            .request(v1::GetPoolRequest { name: name.clone(), read: None })
-            .await?
-            .pool
-            .and_then(|pool| pool.spec);
+        before = client.request(v1::GetPoolRequest { name: name.clone(), read: None }).await?.pool;
     }
 
     let pool = Some(v1::Pool { name, etag: args.etag, spec: Some(spec), ..Default::default() });
@@ -132,11 +131,12 @@ async fn update_pool(context: &Context, args: PoolUpdateArgs) -> Result<(), Fail
     let answer = client
         .write(v1::UpdatePoolRequest { pool, update_mask, request: None, validate_only, actor: user_at_host() })
         .await?;
+    print_warnings(answer.pool.as_ref());
 
     let after = answer.pool.as_ref().and_then(|pool| pool.spec.as_ref());
     let changes = before
         .as_ref()
-        .zip(after)
+        .zip(answer.pool.as_ref().filter(|_| after.is_some()))
         .map(|(before, after)| pool_spec::write::describe_changes(before, after))
         .unwrap_or_default();
 
@@ -196,8 +196,16 @@ pub(crate) async fn check_pool_settings_supported(client: &Client, spec: &v1::Po
     }
 }
 
+/// Prints the cluster's warnings about settings that do not take effect as given.
+fn print_warnings(pool: Option<&v1::Pool>) {
+    let Some(pool) = pool else { return };
+    for warning in &pool.warnings {
+        print_note(format_args!("warning: pool {}: {}", short_name(&pool.name), escape::line(warning)));
+    }
+}
+
 /// Formats a pool as a TOML file for `pool apply`. The pool's status and the lines in `hosts`, which describe its
-/// hosts, become comments. Settings with default values are included only if `all` is set.
+/// hosts, become comments. Settings that were left unset are included only if `all` is set.
 fn format_pool_file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> String {
     let Some(pool) = pool else { return String::new() };
     let mut notes =
@@ -206,7 +214,7 @@ fn format_pool_file(pool: Option<&v1::Pool>, all: bool, hosts: Vec<String>) -> S
     notes.extend(pool.suspended_probes.iter().map(|probe| format!("suspended: probe {}", probe.name)));
     notes.extend((!all).then(|| "All other settings have their defaults: --all shows them.".to_owned()));
     let notes: String = notes.iter().map(|note| format!("# {}\n", escape::line(note))).collect();
-    notes + &pool_spec::write::format_file(&short_name(&pool.name), &pool.spec.clone().unwrap_or_default(), all)
+    notes + &pool_spec::write::format_file(&short_name(&pool.name), pool, all)
 }
 
 fn parse_pool_settings(args: &PoolWriteArgs) -> Result<(v1::PoolSpec, Vec<String>), Failure> {

@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, Value};
-use remuda_wire::convert::pool::{create_pool_from_proto, pool_spec_to_proto};
-use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
+use remuda_wire::EXTENSIONS_LEVEL;
+use remuda_wire::convert::pool::pool_spec_to_proto;
+use remuda_wire::convert::pool_settings;
+use remuda_wire::v1::{Pool, PoolSpec};
 
 use super::{DURATION_TYPE_NAME, empty_spec, enum_value_name, is_size_setting, to_spec};
 use crate::output;
@@ -17,24 +19,15 @@ use crate::output;
 /// The path to a setting: a sequence of fields, each with an index if the field is a list.
 type FieldPath = Vec<(FieldDescriptor, Option<usize>)>;
 
-/// Formats a pool as a pool file. Unless `all` is set, only the settings that differ from their defaults are included.
-pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
-    let mut spec = spec.clone();
-    if let Some(breaker) = &mut spec.breaker {
-        // Replicas of earlier releases omit this field, and always suspend probes.
-        breaker.suspend_probes.get_or_insert(true);
-    }
-    let spec = &spec;
-
-    let mut message = to_dynamic_message(spec);
-    if all {
+/// Formats a pool as a pool file. Unless `all` is set, only the settings that its owner has chosen are included.
+pub(crate) fn format_file(name: &str, pool: &Pool, all: bool) -> String {
+    let message = if all {
         // Omit the steps that are derived from hooks, because a file must not specify both.
-        drop_defaults(&mut message, spec, |field_path| {
-            field_path.last().is_some_and(|(field, _)| field.name() == "steps" && has_hooks(spec))
-        });
+        let has_hooks = pool.spec.as_ref().is_some_and(has_hooks);
+        without_defaults(pool, |path| has_hooks && path.last().is_some_and(|(field, _)| field.name() == "steps"))
     } else {
-        drop_defaults(&mut message, spec, may_be_implied);
-    }
+        chosen_settings(pool)
+    };
 
     let mut tables: Vec<(String, Vec<String>)> =
         vec![(String::new(), vec![format!("name = {}", quote_toml_string(name))])];
@@ -55,38 +48,60 @@ pub(crate) fn format_file(name: &str, spec: &PoolSpec, all: bool) -> String {
         .join("\n\n")
 }
 
-/// Describes the settings that differ between two specs, one line each. Defaults and derived values are left out,
+/// Describes the settings that differ between two pools, one line each. Defaults and derived values are left out,
 /// unless nothing else has changed.
-pub(crate) fn describe_changes(from: &PoolSpec, to: &PoolSpec) -> Vec<String> {
+pub(crate) fn describe_changes(from: &Pool, to: &Pool) -> Vec<String> {
     let [old, new] = [from, to].map(SettingValues::of);
     let is_changed = |path: &&String| old.all.get(*path) != new.all.get(*path);
 
     let mut paths: BTreeSet<_> = old.chosen.keys().chain(new.chosen.keys()).filter(is_changed).collect();
-    if paths.is_empty() {
-        paths = old.all.keys().chain(new.all.keys()).filter(is_changed).collect();
+    paths.retain(|path| old.shown(path) != new.shown(path));
+    if !paths.is_empty() {
+        return paths.into_iter().map(|path| format!("{path}: {} -> {}", old.shown(path), new.shown(path))).collect();
     }
-    paths.into_iter().map(|path| format!("{path}: {} -> {}", old.shown(path), new.shown(path))).collect()
+
+    let derived: BTreeSet<_> = old.all.keys().chain(new.all.keys()).filter(is_changed).collect();
+    let describe =
+        |path: &String| format!("{path}: {} -> {}", format_change(old.all.get(path)), format_change(new.all.get(path)));
+    derived.into_iter().map(describe).collect()
+}
+
+/// Formats the old or new value in the description of a change.
+fn format_change(value: Option<&String>) -> String {
+    value.map_or_else(|| "unset".to_owned(), |value| value.replace('\n', "\n  "))
+}
+
+fn effective_settings(pool: &Pool) -> PoolSpec {
+    let mut spec = pool.spec.clone().unwrap_or_default();
+    if let Some(breaker) = &mut spec.breaker {
+        // Replicas of earlier releases omit this field, and always suspend probes.
+        breaker.suspend_probes.get_or_insert(true);
+    }
+    spec
+}
+
+/// Returns the settings as they were given. If the pool does not record them, returns those that differ from their
+/// defaults.
+fn chosen_settings(pool: &Pool) -> DynamicMessage {
+    pool.given_spec.as_ref().map_or_else(|| without_defaults(pool, may_be_implied), to_dynamic_message)
 }
 
 /// The values of a pool's settings in TOML, by their dotted paths.
 struct SettingValues {
     all: BTreeMap<String, String>,
-    /// The settings that differ from their defaults, and so have to be written in a pool file.
+    /// The settings that the pool's owner has chosen.
     chosen: BTreeMap<String, String>,
 }
 
 impl SettingValues {
-    fn of(spec: &PoolSpec) -> Self {
-        let mut message = to_dynamic_message(spec);
-        let all = flatten_settings(&message, "").into_iter().collect();
-
-        drop_defaults(&mut message, spec, may_be_implied);
-        Self { all, chosen: flatten_settings(&message, "").into_iter().collect() }
+    fn of(pool: &Pool) -> Self {
+        let values = |message| flatten_settings(&message, "").into_iter().collect();
+        Self { all: values(to_dynamic_message(&effective_settings(pool))), chosen: values(chosen_settings(pool)) }
     }
 
     fn shown(&self, path: &str) -> String {
         let default = self.all.get(path).filter(|_| path != "cleaning.steps");
-        self.chosen.get(path).or(default).map_or_else(|| "unset".to_owned(), |value| value.replace('\n', "\n  "))
+        format_change(self.chosen.get(path).or(default))
     }
 }
 
@@ -106,25 +121,28 @@ fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
     message
 }
 
-/// Removes the pool settings from `message` that a replica would fill in with the same value, as far as `may_remove`
+/// Returns a pool's settings without those that a replica would fill in with the same value, as far as `may_remove`
 /// allows. Some defaults depend on other settings: for example, the cleaning steps and timeouts follow from the hooks.
-/// A removal is therefore kept only if filling in the defaults still gives `full_spec`.
-fn drop_defaults(message: &mut DynamicMessage, full_spec: &PoolSpec, may_remove: impl Fn(&FieldPath) -> bool) {
+/// A removal is therefore kept only if filling in the defaults still gives the same settings.
+fn without_defaults(pool: &Pool, may_remove: impl Fn(&FieldPath) -> bool) -> DynamicMessage {
+    let full_spec = effective_settings(pool);
+    let level = if pool.given_spec.is_some() { EXTENSIONS_LEVEL } else { EXTENSIONS_LEVEL - 1 };
     let yields_same_spec = |message: &DynamicMessage| {
-        let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(to_spec(message)), ..Default::default() };
-        create_pool_from_proto(&request).is_ok_and(|(_, made, _)| pool_spec_to_proto(&made) == *full_spec)
+        pool_settings::create(&to_spec(message), level).is_ok_and(|made| pool_spec_to_proto(&made.spec) == full_spec)
     };
+
+    let mut message = to_dynamic_message(&full_spec);
     loop {
         let before = message.clone();
         for field_path in field_paths(&before, &FieldPath::new()).into_iter().filter(&may_remove) {
             let mut without = message.clone();
             clear_field(&mut without, &field_path);
             if yields_same_spec(&without) {
-                *message = without;
+                message = without;
             }
         }
-        if *message == before {
-            return;
+        if message == before {
+            return message;
         }
     }
 }
@@ -247,14 +265,14 @@ fn quote_toml_string(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Parses a pool file and returns the spec as a replica would report it, with defaults filled in.
-    fn with_defaults(file: &str) -> PoolSpec {
+    /// Parses a pool file and returns the pool as a replica below feature level 7 would report it, with defaults filled in.
+    fn with_defaults(file: &str) -> Pool {
         let spec = crate::pool_spec::parse_file("pools.toml".as_ref(), file)
             .unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}"))
             .remove(0)
             .spec;
-        let request = CreatePoolRequest { pool_id: "p".to_owned(), spec: Some(spec), ..Default::default() };
-        pool_spec_to_proto(&create_pool_from_proto(&request).unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}")).1)
+        let resolved = pool_settings::create(&spec, EXTENSIONS_LEVEL - 1);
+        pool_settings::to_proto(&resolved.unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}")).spec)
     }
 
     const POOL_FILE: &str = r#"[[pool]]

@@ -97,7 +97,10 @@ pub struct PoolSpec {
 
 extension_fields! {
     /// The fields that [`PoolSpec`] has gained.
-    PoolSpecExtensions {}
+    PoolSpecExtensions {
+        /// The settings as the pool's owner gave them. See [`PoolSpec::given_settings`].
+        1 => given: Option<Vec<u8>>,
+    }
 }
 
 /// The lease durations of a pool.
@@ -211,6 +214,17 @@ impl Default for PoolSpec {
 }
 
 impl PoolSpec {
+    /// Returns the settings as the pool's owner gave them, or `None` if they were saved below feature level 7. They are
+    /// an encoded message of the public protocol, which the registry never interprets.
+    pub fn given_settings(&self) -> Option<&[u8]> {
+        self.extensions.given.as_deref()
+    }
+
+    /// Records the settings from which this spec was resolved.
+    pub fn set_given_settings(&mut self, encoded: Option<Vec<u8>>) {
+        self.extensions.edit(|fields| fields.given = encoded);
+    }
+
     /// Returns the feature level that the cluster needs before this spec may enter the log.
     pub fn feature_level(&self) -> u32 {
         if !self.extensions.is_empty() {

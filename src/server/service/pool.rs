@@ -7,18 +7,19 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use remuda_registry::limits::{AVAILABILITY_LEVEL, SETTINGS_LEVEL};
+use remuda_registry::limits::{AVAILABILITY_LEVEL, EXTENSIONS_LEVEL, SETTINGS_LEVEL};
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, Table};
 use remuda_registry::{Command, Outcome, PoolId, Request as Proposal, RequestMark, Revision};
 use remuda_wire::convert::pool::{
-    Update, apply_pool_update, create_pool_from_proto, delete_pool_from_proto, pool_spec_to_proto, pool_to_proto,
-    update_pool_from_proto, worker_counts_to_proto,
+    Update, create_pool_from_proto, delete_pool_from_proto, pool_to_proto, update_pool_from_proto,
+    worker_counts_to_proto,
 };
+use remuda_wire::convert::pool_settings::{self, Resolved};
 use remuda_wire::convert::request::{build_registry_request, with_retry_metadata};
 use remuda_wire::convert::{Violations, duration, upper_snake_case};
-use remuda_wire::{name, reasons, v1};
+use remuda_wire::{name, reasons, release, v1};
 
 use super::call::call;
 use super::middleware::Deadline;
@@ -51,6 +52,13 @@ fn with_legacy_probe_suspension(mut spec: PoolSpec, requested: Option<&v1::PoolS
     spec
 }
 
+/// Logs the warnings about a change of a pool's settings, because clients before 0.5.0 do not show them.
+fn log_warnings(pool: &PoolId, warnings: &[String], dry_run: bool) {
+    for warning in warnings {
+        tracing::warn!(%pool, dry_run, warning, "a pool's settings do not take effect as requested");
+    }
+}
+
 /// The gRPC service for pools and their settings.
 pub struct PoolService {
     replica: Arc<Replica>,
@@ -66,8 +74,8 @@ impl PoolService {
         Ok(self.pool_with_revision(id)?.0)
     }
 
-    fn has_availability_feature_level(&self) -> bool {
-        self.replica.node.read(|state| state.feature_level()) >= AVAILABILITY_LEVEL
+    fn feature_level(&self) -> u32 {
+        self.replica.node.read(|state| state.feature_level())
     }
 
     /// Returns the pool from the in-memory state, and the revision of that state.
@@ -86,18 +94,19 @@ impl PoolService {
         request: v1::CreatePoolRequest,
         deadline: Instant,
     ) -> Result<v1::CreatePoolResponse, Failure> {
-        let ((pool, mut spec, actor), _) =
+        let ((pool, portable, actor), _) =
             with_retry_metadata("CreatePool", request.request.as_ref(), create_pool_from_proto(&request))?;
-        // Compute the deduplication mark without the default that depends on the feature level, so that every release
+        // Compute the deduplication mark without anything that depends on the feature level, so that every release
         // recognizes a retry.
-        let portable = Box::new(with_legacy_probe_suspension(spec.clone(), request.spec.as_ref()));
-        if !self.has_availability_feature_level() {
-            // This replica may just be lagging, so catch up and check the level again.
+        let portable = Box::new(with_legacy_probe_suspension(portable, request.spec.as_ref()));
+        if self.feature_level() < EXTENSIONS_LEVEL {
+            // This replica may just be lagging, so catch up before relying on the level.
             self.replica.prepare_read(About::None, None, deadline).await?;
-            if !self.has_availability_feature_level() {
-                spec = (*portable).clone();
-            }
         }
+
+        let level = self.feature_level();
+        let Resolved { spec, warnings, .. } = pool_settings::create(&request.spec.unwrap_or_default(), level)?;
+        let spec = if level < AVAILABILITY_LEVEL { (*portable).clone() } else { spec };
         self.check_pool_limit(&pool)?;
 
         if request.validate_only {
@@ -105,8 +114,7 @@ impl PoolService {
             if self.replica.node.read(|state| state.pool(&pool).is_some()) {
                 return Err(Refusal::PoolExists { pool }.into());
             }
-            let preview =
-                v1::Pool { name: name::pool_name(&pool), spec: Some(pool_spec_to_proto(&spec)), ..Default::default() };
+            let preview = v1::Pool { name: name::pool_name(&pool), warnings, ..pool_settings::to_proto(&spec) };
             let header = self.replica.header(self.replica.node.applied().borrow().revision, false);
             return Ok(v1::CreatePoolResponse { header: Some(header), pool: Some(preview) });
         }
@@ -116,7 +124,8 @@ impl PoolService {
         let proposal =
             Proposal { command, ..build_registry_request("CreatePool", request.request.as_ref(), Ok(portable))? };
         let revision = pool_saved_revision(&self.replica.propose(proposal, deadline).await?)?;
-        let created = self.pool_after_write(&pool, revision, deadline).await?;
+        log_warnings(&pool, &warnings, false);
+        let created = self.pool_after_write(&pool, revision, warnings, deadline).await?;
         Ok(v1::CreatePoolResponse { header: Some(self.replica.header(revision, false)), pool: Some(created) })
     }
 
@@ -134,24 +143,28 @@ impl PoolService {
         if is_full { Err(Failure::new(reasons::TOO_MANY_POOLS, reasons::TOO_MANY_POOLS.meaning)) } else { Ok(()) }
     }
 
-    /// Waits until this replica has applied `revision`, then returns the pool.
+    /// Waits until this replica has applied `revision`, then returns the pool, with the write's `warnings`.
     async fn pool_after_write(
         &self,
         pool: &PoolId,
         revision: Revision,
+        mut warnings: Vec<String>,
         deadline: Instant,
     ) -> Result<v1::Pool, Failure> {
         let waited = self.replica.node.wait_applied(revision, deadline).await;
         // The write has succeeded, so return only the pool's name rather than an error if the pool cannot be read.
-        if waited.is_err() {
-            return Ok(v1::Pool { name: name::pool_name(pool), ..Default::default() });
-        }
-        Ok(self.pool(pool).unwrap_or_else(|_| v1::Pool { name: name::pool_name(pool), ..Default::default() }))
+        let stored = waited.ok().and_then(|_| self.pool(pool).ok());
+        let mut pool = stored.unwrap_or_else(|| v1::Pool { name: name::pool_name(pool), ..Default::default() });
+
+        warnings.retain(|warning| !pool.warnings.contains(warning));
+        pool.warnings.append(&mut warnings);
+        Ok(pool)
     }
 
     async fn update(
         &self,
         request: v1::UpdatePoolRequest,
+        release: Option<&str>,
         deadline: Instant,
     ) -> Result<v1::UpdatePoolResponse, Failure> {
         let (update, mark) =
@@ -164,12 +177,15 @@ impl PoolService {
         let mut merge = 1;
         loop {
             self.replica.prepare_read(About::Pool(&update.pool), None, deadline).await?;
-            let (mut spec, etag) = self.merge_update(&request, &update, mark.as_ref())?;
-            if !self.has_availability_feature_level() {
+            let (Resolved { mut spec, warnings, .. }, etag) =
+                self.merge_update(&request, release, &update, mark.as_ref())?;
+            if self.feature_level() < AVAILABILITY_LEVEL {
                 spec = with_legacy_probe_suspension(spec, request.pool.as_ref().and_then(|pool| pool.spec.as_ref()));
             }
             if request.validate_only {
-                return self.preview_update(&update, &spec, etag);
+                // `remuda pool apply` sends nothing but a dry run if that shows no change.
+                log_warnings(&update.pool, &warnings, true);
+                return self.preview_update(&update, &spec, warnings, etag);
             }
             // If the pool changes concurrently and the caller gave no etag, the update is merged again. Only the last
             // attempt's refusal may be recorded, because the caller never sees the others.
@@ -187,7 +203,8 @@ impl PoolService {
                 Err(failure) => return Err(failure),
                 Ok(done) => {
                     let revision = pool_saved_revision(&done)?;
-                    let pool = Some(self.pool_after_write(&pool, revision, deadline).await?);
+                    log_warnings(&pool, &warnings, false);
+                    let pool = Some(self.pool_after_write(&pool, revision, warnings, deadline).await?);
                     return Ok(v1::UpdatePoolResponse { header: Some(self.replica.header(revision, false)), pool });
                 }
             }
@@ -199,25 +216,26 @@ impl PoolService {
     fn merge_update(
         &self,
         request: &v1::UpdatePoolRequest,
+        release: Option<&str>,
         update: &Update,
         mark: Option<&RequestMark>,
-    ) -> Result<(PoolSpec, u64), Failure> {
+    ) -> Result<(Resolved, u64), Failure> {
         let (found, known) = self.replica.node.read(|state| {
             let found = state.pool(&update.pool).map(|pool| (pool.spec.clone(), pool.generation));
             (found, mark.is_some_and(|mark| state.outcome(&mark.id).is_some()))
         });
-        let has_legacy_timeouts = self.replica.node.read(|state| state.feature_level()) < SETTINGS_LEVEL;
+        let level = self.feature_level();
 
         match found {
             // The request has already been applied, so its recorded outcome is returned regardless of the pool's
             // current state.
-            _ if known => Ok((PoolSpec::default(), NEVER_MATCHING_GENERATION)),
+            _ if known => Ok((Resolved::default(), NEVER_MATCHING_GENERATION)),
             Some((now, generation)) => {
-                let now = if has_legacy_timeouts { Arc::new(now.with_upgraded_timeouts()) } else { now };
-                Ok((apply_pool_update(request, &now)?, update.etag.unwrap_or(generation)))
+                let now = if level < SETTINGS_LEVEL { Arc::new(now.with_upgraded_timeouts()) } else { now };
+                Ok((pool_settings::update(request, &now, level, release)?, update.etag.unwrap_or(generation)))
             }
             None if request.validate_only => Err(Refusal::PoolNotFound { pool: update.pool.clone() }.into()),
-            None => Ok((PoolSpec::default(), NEVER_MATCHING_GENERATION)),
+            None => Ok((Resolved::default(), NEVER_MATCHING_GENERATION)),
         }
     }
 
@@ -227,13 +245,16 @@ impl PoolService {
         &self,
         update: &Update,
         spec: &PoolSpec,
+        warnings: Vec<String>,
         presented: u64,
     ) -> Result<v1::UpdatePoolResponse, Failure> {
-        let mut preview = self.pool(&update.pool)?;
+        let preview = self.pool(&update.pool)?;
         if presented != preview.generation {
             return Err(Refusal::EtagMismatch { presented, current: preview.generation }.into());
         }
-        preview.spec = Some(pool_spec_to_proto(spec));
+
+        let v1::Pool { spec, given_spec, .. } = pool_settings::to_proto(spec);
+        let preview = v1::Pool { spec, given_spec, warnings, ..preview };
         let header = self.replica.header(self.replica.node.applied().borrow().revision, false);
         Ok(v1::UpdatePoolResponse { header: Some(header), pool: Some(preview) })
     }
@@ -272,7 +293,8 @@ impl PoolService {
                 .read(|state| caller.covers(state, &pool.id).then(|| state.pool_counts(&pool.id).unwrap_or_default()));
             let Some(counts) = counts else { return Ok(None) };
             let by_state = counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-            Ok(Some(pool_to_proto(&pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX))))
+            let pool = pool_to_proto(&pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX));
+            Ok(Some(v1::Pool { given_spec: None, ..pool }))
         };
         let (pools, last) = page.collect(Table::Pool, None, size, ROWS_PER_SCAN, message).await?;
 
@@ -386,8 +408,11 @@ impl v1::pool_service_server::PoolService for PoolService {
     });
     call!(PoolService, list_pools, v1::ListPoolsRequest, v1::ListPoolsResponse, |service, request, deadline| service
         .list(request, deadline));
-    call!(PoolService, update_pool, v1::UpdatePoolRequest, v1::UpdatePoolResponse, |service, request, deadline| {
-        service.update(request, deadline)
+    method!(PoolService, update_pool, v1::UpdatePoolRequest, v1::UpdatePoolResponse, |service, request| {
+        let deadline = Deadline::of(&request, Duration::ZERO);
+        let (metadata, _, request) = request.into_parts();
+        let release = metadata.get(release::HEADER).and_then(|release| release.to_str().ok());
+        service.replica.respond(service.update(request, release, deadline).await)
     });
     call!(PoolService, delete_pool, v1::DeletePoolRequest, v1::DeletePoolResponse, |service, request, deadline| {
         service.delete(request, deadline)

@@ -2,7 +2,7 @@
 //! and `baseline` settings.
 //!
 //! These settings let a pool's owner add a hook without listing every step. Each one has a fixed position in the
-//! default plan, shown below. The registry stores only the resulting steps. To display the settings, this module
+//! default plan, shown below. To display these settings with their defaults filled in, this module
 //! recovers them from the steps and checks that they rebuild the same plan.
 //!
 //! ```text
@@ -16,6 +16,7 @@ use remuda_registry::Millis;
 use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
 use remuda_registry::pool::{DerivedSteps, PoolSpec};
 
+use super::pool_settings::given;
 use super::{Violations, duration, plan, root, step_parameters, timeouts};
 use crate::v1;
 use crate::v1::step::Kind;
@@ -88,6 +89,20 @@ pub(super) fn root_step_timeout(root: &v1::RootSettings) -> prost_types::Duratio
 /// Reconstructs the `hooks`, `reset` and `baseline` settings from which this pool's cleaning steps were generated.
 /// Returns `None` if the pool has a custom list of steps.
 pub(super) fn default_plan_settings_to_proto(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
+    let settings = recover_settings(spec)?;
+
+    let was_requested = given::stored(spec).is_some_and(|given| {
+        let cleaning = given.cleaning.unwrap_or_default();
+        cleaning.steps.is_empty() || cleaning.hooks.is_some() || cleaning.reset.is_some() || cleaning.baseline.is_some()
+    });
+    let is_default_plan =
+        was_requested || spec.has_default_step_timeouts() || spec.derived_timeouts().steps == DerivedSteps::BuiltIn;
+    is_default_plan.then_some(settings)
+}
+
+/// Returns the `hooks`, `reset` and `baseline` settings that generate this pool's steps, apart from the timeouts of the
+/// built-in ones. Returns `None` if there are no such settings.
+fn recover_settings(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let steps = plan::steps_to_proto(&spec.plan.steps);
     let find_step =
         |name: &str, kind: Kind| steps.iter().find(|step| step.name == name && step.kind() == kind).cloned();
@@ -113,19 +128,23 @@ pub(super) fn default_plan_settings_to_proto(spec: &PoolSpec) -> Option<v1::Clea
     let mut made = build_default_cleaning_steps(&mut Violations::default(), &settings, root.as_ref());
     root::set_root_step_parameters(&mut Violations::default(), &mut made, spec.plan.root().cloned());
 
-    let is_default_plan = timeouts::are_same_steps(&made, &spec.plan.steps, DerivedSteps::BuiltIn)
-        && (spec.has_default_step_timeouts() || spec.derived_timeouts().steps == DerivedSteps::BuiltIn);
-    is_default_plan.then_some(settings)
+    matches_default_steps(&spec.plan.steps, &made).then_some(settings)
 }
 
-/// Prepares `settings`, the protobuf form of a pool's current `spec`, for an update. Cleaning steps are either listed
-/// explicitly or generated from `hooks`, `reset` and `baseline`. If the update lists steps (`replaces_steps`), those
-/// three settings are cleared. Otherwise any generated steps are cleared, so that they are generated again.
-pub(super) fn clear_generated_steps(spec: &PoolSpec, settings: &mut v1::PoolSpec, replaces_steps: bool) {
-    let Some(cleaning) = &mut settings.cleaning else { return };
-    if replaces_steps {
-        (cleaning.hooks, cleaning.reset, cleaning.baseline) = (None, None, None);
-    } else if default_plan_settings_to_proto(spec).is_some() {
-        cleaning.steps.clear();
-    }
+/// Returns `true` if `steps` are the `default` ones, apart from the timeouts of the built-in steps, and from the `temp`
+/// step that follows a reset in a pool with `cleaning.folders`.
+pub(super) fn matches_default_steps(steps: &[PlanStep], default: &[PlanStep]) -> bool {
+    let mut steps = steps.to_vec();
+    steps.dedup_by(|step, previous| previous.kind == StepKind::Reset && step.kind == StepKind::Temp);
+    timeouts::are_same_steps(&steps, default, DerivedSteps::BuiltIn)
+}
+
+/// If `settings` lists the steps of the pool's `current` default plan, replaces them with the `hooks`, `reset` and
+/// `baseline` settings that generate them.
+pub(super) fn replace_steps_with_settings(current: &PoolSpec, settings: &mut v1::PoolSpec) {
+    let Some(cleaning) = settings.cleaning.as_mut().filter(|cleaning| !cleaning.steps.is_empty()) else { return };
+    let Some(recovered) = recover_settings(current) else { return };
+
+    cleaning.steps.clear();
+    (cleaning.hooks, cleaning.reset, cleaning.baseline) = (recovered.hooks, recovered.reset, recovered.baseline);
 }

@@ -6,21 +6,23 @@ use std::sync::Arc;
 use prost::Message as _;
 use remuda_registry::failure_policy::{BreakerRules, MaintenanceRules};
 use remuda_registry::host::HostRules;
-use remuda_registry::pool::{DerivedSteps, Policy, Pool, PoolSpec};
+use remuda_registry::limits::{EXTENSIONS_LEVEL, SETTINGS_LEVEL};
+use remuda_registry::pool::{Policy, Pool, PoolSpec};
 use remuda_registry::selector::Selector;
 use remuda_registry::{Command, Millis, PoolId};
 use serde::Serialize;
 
 use super::{
-    Violations, default_plan, duration, failure_policy, folders, health, host, limits, plan, root, sharing,
-    step_parameters, timeouts, unmasked_update,
+    Violations, default_plan, duration, failure_policy, folders, health, host, limits, plan, pool_settings, root,
+    sharing, step_parameters, timeouts,
 };
 use crate::{mask, name, v1};
 
 /// The fully qualified protobuf name of the pool settings message.
-const POOL_SPEC_MESSAGE: &str = "remuda.v1.PoolSpec";
+pub(super) const POOL_SPEC_MESSAGE: &str = "remuda.v1.PoolSpec";
 
-/// Validates a `CreatePool` request, and returns the pool's ID, its settings and the actor who made the request.
+/// Validates a `CreatePool` request, and returns the pool's ID, its settings and the actor who made the request. The
+/// settings are those of feature level 6. [`pool_settings::create`] resolves them for any level.
 ///
 /// # Errors
 /// Returns a violation for every invalid field.
@@ -28,8 +30,12 @@ pub fn create_pool_from_proto(request: &v1::CreatePoolRequest) -> Result<(PoolId
     let mut found = Violations::default();
     let pool = found.take("pool_id", name::pool_id(&request.pool_id));
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
-    let spec =
-        pool_spec_from_proto(&mut found, "spec", request.spec.as_ref().unwrap_or(&v1::PoolSpec::default()), None);
+    let spec = pool_spec_from_proto(
+        &mut found,
+        "spec",
+        request.spec.as_ref().unwrap_or(&v1::PoolSpec::default()),
+        SETTINGS_LEVEL,
+    );
     found.finish(pool.map(|pool| (pool, spec, actor)))
 }
 
@@ -82,7 +88,7 @@ pub fn update_pool_from_proto(request: &v1::UpdatePoolRequest) -> Result<Update,
     if !found.0.is_empty() {
         // The settings are normally validated after merging. If the request is already invalid, check them now so
         // that all problems are reported together.
-        pool_spec_from_proto(&mut found, "pool.spec", &spec, None);
+        pool_spec_from_proto(&mut found, "pool.spec", &spec, SETTINGS_LEVEL);
     }
     let fields = if mask.is_empty() {
         spec.encode_to_vec()
@@ -92,79 +98,27 @@ pub fn update_pool_from_proto(request: &v1::UpdatePoolRequest) -> Result<Update,
     found.finish(pool.map(|pool| Update { pool, etag, actor, mask, fields }))
 }
 
-/// Applies the masked fields of an `UpdatePool` request to the current settings `current`, and returns the result.
+/// Applies the masked fields of an `UpdatePool` request to the current settings `current`, and returns the result
+/// for feature level 6. [`pool_settings::update`] does so for any level.
 ///
 /// # Errors
 /// Returns a violation for every invalid field of the merged settings.
 pub fn apply_pool_update(request: &v1::UpdatePoolRequest, current: &PoolSpec) -> Result<PoolSpec, Violations> {
-    let given = request.pool.clone().unwrap_or_default().spec.unwrap_or_default();
-    let mask = update_mask_paths(request);
-    if mask.is_empty() {
-        return replace_settings(given, current);
-    }
-
-    let mut shown = pool_spec_to_proto(current);
-    default_plan::clear_generated_steps(current, &mut shown, mask.contains("cleaning.steps"));
-    timeouts::clear_derived_timeouts(current, &mut shown);
-    let keeps_data = current.placement.cache_bytes.is_some() || current.plan.allows_job_images();
-    let default_policy = if keeps_data { Policy::Warm } else { Policy::default() };
-    if current.placement.policy == default_policy {
-        // Leave `choice` unset, so that its default is derived from the updated `cache_bytes`.
-        shown.choice = v1::Choice::Unspecified.into();
-    }
-
-    root::clear_replaced_source(&mut shown.root, &given.root.clone().unwrap_or_default(), &mask);
-    if current.failure_options.never_suspend_probes && current.breaker == BreakerRules::default() {
-        // The pool was configured without `breaker`. Setting one of its fields opts in to suspending probes, as in
-        // `CreatePool`.
-        let opts_in = |path: &String| path.starts_with("breaker.") && given.breaker.is_some();
-        if mask.iter().any(opts_in) {
-            shown.breaker = None;
-        }
-    }
-
-    updated_spec(&mask::copy_fields(POOL_SPEC_MESSAGE, &given, &shown, mask.iter()), current)
-}
-
-/// Returns a pool's new settings after an `UpdatePool` request that has no field mask, and so replaces them with
-/// `given`.
-fn replace_settings(mut given: v1::PoolSpec, current: &PoolSpec) -> Result<PoolSpec, Violations> {
-    unmasked_update::keep_unknown_settings(&mut given, current);
-
-    // A client that reads a pool, changes one setting and writes it back also sends everything that was derived.
-    let steps = plan::steps_to_proto(&current.plan.steps);
-    if given.cleaning.as_ref().is_some_and(|cleaning| cleaning.steps == steps) {
-        let mut edited = given.clone();
-        default_plan::clear_generated_steps(current, &mut edited, false);
-        timeouts::clear_derived_timeouts(current, &mut edited);
-
-        let has_same_steps =
-            |spec: &PoolSpec| timeouts::are_same_steps(&spec.plan.steps, &current.plan.steps, DerivedSteps::BuiltIn);
-        if let Some(spec) = updated_spec(&edited, current).ok().filter(has_same_steps) {
-            return Ok(spec);
-        }
-    }
-    updated_spec(&given, current)
-}
-
-fn updated_spec(settings: &v1::PoolSpec, current: &PoolSpec) -> Result<PoolSpec, Violations> {
-    let mut found = Violations::default();
-    let spec = pool_spec_from_proto(&mut found, "pool.spec", settings, Some(current));
-    found.finish(Some(spec))
+    pool_settings::update(request, current, SETTINGS_LEVEL, None).map(|resolved| resolved.spec)
 }
 
 /// Returns the paths in a request's update mask. An empty set means that all fields are updated.
-fn update_mask_paths(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
+pub(super) fn update_mask_paths(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
     let paths: BTreeSet<String> = request.update_mask.iter().flat_map(|mask| mask.paths.iter().cloned()).collect();
     if paths.contains("*") { BTreeSet::new() } else { paths }
 }
 
-/// Validates and converts the settings of a pool. `current` holds its existing settings, or is `None` for a new pool.
-fn pool_spec_from_proto(
+/// Validates and converts the settings of a pool in a cluster with this feature level.
+pub(super) fn pool_spec_from_proto(
     violations: &mut Violations,
     field: &str,
     spec: &v1::PoolSpec,
-    current: Option<&PoolSpec>,
+    level: u32,
 ) -> PoolSpec {
     let mut made = PoolSpec::default();
     let mut part = Violations::default();
@@ -230,7 +184,10 @@ fn pool_spec_from_proto(
     made.failure_options = failure_policy::failure_options_from_proto(spec);
     made.breaker = breaker_from_proto(&mut part, spec.breaker.unwrap_or_default());
 
-    timeouts::derive_unset_timeouts(&mut part, spec, current, &mut made);
+    timeouts::derive_unset_timeouts(&mut part, spec, level, &mut made);
+    if level >= EXTENSIONS_LEVEL {
+        pool_settings::given::store(spec, &mut made);
+    }
 
     let reported_fields: BTreeSet<String> = part.0.iter().map(|violation| violation.field.clone()).collect();
     for violation in made.violations() {
@@ -313,7 +270,7 @@ fn cleaning_from_proto(
             ("cleaning.reset", cleaning.reset.is_some()),
             ("cleaning.baseline", cleaning.baseline.is_some()),
         ];
-        let is_default_plan = timeouts::are_same_steps(&spec.plan.steps, &default_steps, DerivedSteps::BuiltIn);
+        let is_default_plan = default_plan::matches_default_steps(&spec.plan.steps, &default_steps);
         for (field, _) in fields.iter().filter(|(_, given)| *given && !is_default_plan) {
             violations.add(*field, "changes the default plan, so it cannot be combined with `steps`");
         }
@@ -424,11 +381,11 @@ pub fn pool_to_proto(pool: &Pool, by_state: [u32; 7], waiting: u32) -> v1::Pool 
     v1::Pool {
         name: name::pool_name(&pool.id),
         etag: pool.generation.to_string(),
-        spec: Some(pool_spec_to_proto(&pool.spec)),
         workers: Some(worker_counts_to_proto(by_state)),
         waiting,
         generation: pool.generation,
         suspended_probes: failure_policy::suspended_probes_to_proto(pool),
+        ..pool_settings::to_proto(&pool.spec)
     }
 }
 

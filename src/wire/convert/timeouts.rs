@@ -1,76 +1,62 @@
-//! Has the registry derive the timeouts that a pool's settings leave unset, and turns conflicts between timeouts into
-//! validation errors.
+//! Has the registry derive the timeouts that a pool's settings leave unset, and turns the conflicts that no release
+//! has accepted into validation errors.
 //!
-//! The rules are in [`PoolSpec::derive_timeouts`].
+//! The rules are in [`PoolSpec::derive_timeouts`] and [`PoolSpec::complete_plan`].
 
 use remuda_registry::Millis;
+use remuda_registry::limits::EXTENSIONS_LEVEL;
 use remuda_registry::plan::{PlanStep, Probe, StepKind};
 use remuda_registry::pool::{DerivedSteps, DerivedTimeouts, PoolSpec, TimeoutConflict, bounds};
 
-use super::{Violations, duration};
+use super::{Violations, pool_settings, step_parameters};
 use crate::v1;
 
 /// Fills in the timeouts in a pool's new settings (`spec`) that the client's request (`given`) left unset, deriving
-/// them from the other settings. Timeouts that contradict each other are recorded in `violations`.
+/// them by the rules of this feature level.
 ///
-/// Earlier releases accepted some contradictions. A pool that has one in its `current` settings may keep it, so that
-/// its other settings can still be changed.
+/// Releases before 0.4.0 accepted many contradictions between timeouts, so those only cause warnings. The others are
+/// recorded in `violations`.
 pub(super) fn derive_unset_timeouts(
     violations: &mut Violations,
     given: &v1::PoolSpec,
-    current: Option<&PoolSpec>,
+    level: u32,
     spec: &mut PoolSpec,
 ) {
-    replace_exported_default_periods(given, spec);
+    if level < EXTENSIONS_LEVEL {
+        replace_exported_default_periods(given, spec);
+    }
     let unset = unset_timeouts(given, spec);
+    let with_fixed_timeouts = spec.with_fixed_timeouts(unset);
     let conflicts = spec.derive_timeouts(unset);
-    if conflicts.is_empty() {
-        return;
-    }
 
-    if let Some(current) = current.filter(|current| sets_same_timeouts(spec, current, unset)) {
-        spec.plan.steps.clone_from(&current.plan.steps);
-        spec.plan.check_timeout = current.plan.check_timeout;
-        return;
-    }
-    for conflict in conflicts {
-        report_conflict(violations, spec, conflict);
-        if let TimeoutConflict::Run(sufficient) = conflict {
-            // Keep the registry's validation from reporting the same problem again under another field.
-            spec.cleaning.timeout = sufficient;
+    if !has_valid_plan(spec) {
+        if !has_valid_plan(&with_fixed_timeouts) {
+            return report_conflicts(violations, spec, conflicts);
         }
+        *spec = with_fixed_timeouts;
+    }
+    if level >= EXTENSIONS_LEVEL {
+        complete_plan(given, unset, spec);
     }
 }
 
-/// Clears the timeouts in `settings` that only repeat a default, or a value that was derived automatically for the
-/// pool's `current` settings. An update then derives them again instead of treating them as explicit.
-pub(super) fn clear_derived_timeouts(current: &PoolSpec, settings: &mut v1::PoolSpec) {
-    let derived = current.derived_timeouts();
-    let default = PoolSpec::default();
-    let clear = |setting: &mut Option<prost_types::Duration>, is_derived: bool, value: Millis| {
-        setting.take_if(|setting| is_derived && *setting == duration(value));
-    };
+fn has_valid_plan(spec: &PoolSpec) -> bool {
+    let violations = spec.violations();
+    !violations.iter().any(|violation| violation.field.starts_with("plan.") || violation.field == "cleaning.timeout")
+}
 
-    if let Some(lease) = &mut settings.lease {
-        clear(&mut lease.stop_grace, derived.stop_grace, current.cleaning.stop_grace);
-        clear(&mut lease.ttl, true, default.lease.ttl);
-    }
-    if let Some(health) = &mut settings.health {
-        clear(&mut health.check_timeout, derived.check, current.plan.check_timeout);
-    }
-    if let Some(maintenance) = &mut settings.maintenance {
-        clear(&mut maintenance.retry_after, true, default.maintenance.retry_after);
-        clear(&mut maintenance.retry_after_max, true, default.maintenance.retry_after_max);
-    }
+fn complete_plan(given: &v1::PoolSpec, unset: DerivedTimeouts, spec: &mut PoolSpec) {
+    let has_folders = !spec.plan.folders.is_empty();
+    // The agent deletes a job's own directories in the background, unless it has to measure the disk afterward.
+    let waits_for_deletion = spec.plan.steps.iter().any(step_parameters::limits_disk_growth);
+    let given_steps = pool_settings::given::steps(given);
 
-    let Some(cleaning) = &mut settings.cleaning else { return };
-    clear(&mut cleaning.timeout, derived.run, current.cleaning.timeout);
-    clear(&mut cleaning.queue_max, derived.queue, current.cleaning.queue_max);
-    clear(&mut cleaning.backoff, true, default.cleaning.backoff);
-    clear(&mut cleaning.backoff_max, true, default.cleaning.backoff_max);
-    for (step, stored) in cleaning.steps.iter_mut().zip(&current.plan.steps) {
-        clear(&mut step.timeout, derived.steps == DerivedSteps::Stop && stored.kind == StepKind::Stop, stored.timeout);
-    }
+    spec.complete_plan(unset, |step| {
+        let is_set = given_steps.iter().any(|given| given.name == *step.name && given.timeout.is_some());
+        let empties_folders = has_folders && step.kind == StepKind::Temp;
+        let deletes_job_files = waits_for_deletion && matches!(step.kind, StepKind::Files | StepKind::Temp);
+        !is_set && (empties_folders || deletes_job_files)
+    });
 }
 
 /// Returns `true` if two lists of cleaning steps are equal, ignoring timeouts that are computed automatically.
@@ -114,30 +100,43 @@ fn unset_timeouts(given: &v1::PoolSpec, spec: &PoolSpec) -> DerivedTimeouts {
 /// (`given`) look like an export from a release before 0.4.0. Such an export is recognized by two signs: it spells out
 /// all defaults, and its `check_timeout` is too short for the old period to elapse.
 fn replace_exported_default_periods(given: &v1::PoolSpec, spec: &mut PoolSpec) {
-    let Some(health) = given.health.as_ref().filter(|health| health.check_timeout.is_some()) else { return };
-    let is_complete = given.ready_max_age.is_some() && health.probes.iter().all(|probe| probe.initial_delay.is_some());
-
-    if is_complete && spec.plan.check_timeout <= Probe::LEGACY_DEFAULT_PERIOD && !spec.plan.has_time_for_probes() {
+    if lists_legacy_periods(given) && !spec.plan.has_time_for_probes() {
         for probe in spec.plan.probes.iter_mut().filter(|probe| probe.period == Probe::LEGACY_DEFAULT_PERIOD) {
             probe.period = Probe::DEFAULT_PERIOD;
         }
     }
 }
 
-/// Returns `true` if a pool's new settings (`spec`) have the same cleaning steps, health probes and cleaning timeouts
-/// as its `current` ones. Step and health check timeouts that the request left out, as listed in `unset`, are ignored.
-fn sets_same_timeouts(spec: &PoolSpec, current: &PoolSpec, unset: DerivedTimeouts) -> bool {
-    spec.cleaning.stop_grace == current.cleaning.stop_grace
-        && spec.cleaning.timeout == current.cleaning.timeout
-        && (unset.check || spec.plan.check_timeout == current.plan.check_timeout)
-        && spec.plan.probes == current.plan.probes
-        && are_same_steps(&spec.plan.steps, &current.plan.steps, unset.steps)
+/// Returns `true` if `given` spells out all defaults, and has a probe with the default period of releases before 0.4.0,
+/// which cannot elapse within its `check_timeout`.
+pub(super) fn lists_legacy_periods(given: &v1::PoolSpec) -> bool {
+    let Some(health) = &given.health else { return false };
+    let millis = |time: Option<prost_types::Duration>| Violations::default().duration("", time.as_ref());
+
+    let is_complete = given.ready_max_age.is_some() && health.probes.iter().all(|probe| probe.initial_delay.is_some());
+    is_complete
+        && millis(health.check_timeout).is_some_and(|check| check <= Probe::LEGACY_DEFAULT_PERIOD)
+        && health.probes.iter().any(|probe| millis(probe.period) == Some(Probe::LEGACY_DEFAULT_PERIOD))
+}
+
+/// Formats a duration as a pool file would state it.
+pub(super) fn format_time(time: Millis) -> String {
+    format!("{:?}", std::time::Duration::from_millis(time.0))
+}
+
+fn report_conflicts(violations: &mut Violations, spec: &mut PoolSpec, conflicts: Vec<TimeoutConflict>) {
+    for conflict in conflicts {
+        report_conflict(violations, spec, conflict);
+        if let TimeoutConflict::Run(sufficient) = conflict {
+            // Keep the registry's validation from reporting the same problem again under another field.
+            spec.cleaning.timeout = sufficient;
+        }
+    }
 }
 
 fn report_conflict(violations: &mut Violations, spec: &PoolSpec, conflict: TimeoutConflict) {
-    let seconds = |time: Millis| format!("{:?}", std::time::Duration::from_millis(time.0));
     let remedy = |sufficient: Millis| format!("set it to {}s, or leave it unset", sufficient.0.div_ceil(1_000));
-    let grace = seconds(spec.cleaning.stop_grace);
+    let grace = format_time(spec.cleaning.stop_grace);
 
     match conflict {
         TimeoutConflict::StopStep(sufficient) => violations.add(
@@ -152,8 +151,8 @@ fn report_conflict(violations: &mut Violations, spec: &PoolSpec, conflict: Timeo
             "cleaning.timeout",
             format!(
                 "can be at most {}, but the steps and the health check can take {}; lower their timeouts or retries",
-                seconds(bounds::CLEANING_DEADLINE_MAX),
-                seconds(sufficient)
+                format_time(bounds::CLEANING_DEADLINE_MAX),
+                format_time(sufficient)
             ),
         ),
         TimeoutConflict::Run(sufficient) => violations.add(

@@ -49,7 +49,8 @@ fn api_reports_accurate_worker_and_pool_details() {
             annotations: HashMap::from([("serial".into(), "R58".into())]),
             ..Default::default()
         };
-        let fake_agent = FakeAgent::join_with(&client, "puppet-shown", vec![own]).await?;
+        let mut fake_agent = FakeAgent::join_with(&client, "puppet-shown", vec![own]).await?;
+        fake_agent.steps = &["stop", "temp"];
         check_session_responses(&fake_agent).await?;
         check_first_cleaning_run(cluster, &fake_agent).await?;
         fake_agent.clean(WORKER).await?;

@@ -92,9 +92,14 @@ fn update(world: &Fixture) -> Method {
         .spec("pool.spec")
         .options(world)
         .any("pool.generation", "output only: what is sent is not read")
+        .any("pool.warnings", "output only: what is sent is not read")
         .any("pool.waiting", "output only: what is sent is not read")
         .any("pool.suspended_probes[].name", "output only: what is sent is not read")
         .any("pool.suspended_probes[].since_ms", "output only: what is sent is not read");
+    let settings = remuda_wire::json::descriptors().get_message_by_name("remuda.v1.PoolSpec").expect("a known message");
+    for path in super::message::leaves(&settings) {
+        cases = cases.any(&format!("pool.given_spec.{path}"), "output only: what is sent is not read");
+    }
     for state in ["cleaning", "ready", "available", "busy", "maintenance", "lost", "retired"] {
         cases = cases.any(&format!("pool.workers.{state}"), "output only: what is sent is not read");
     }

@@ -117,3 +117,20 @@ fn pools_of_an_earlier_release_get_derived_timeouts() {
         Ok(())
     });
 }
+
+#[test]
+fn only_a_client_that_names_its_release_resets_keep_results_with_its_table() {
+    with_each(releases::program_of("0.3.0").into_iter(), async |old_program| {
+        let set = start(program::path(), None).await?;
+        let new = Terminal::with(program::path(), set.ports.client(1), set.directory())?;
+        let old = Terminal::with(old_program, set.ports.client(1), set.directory())?;
+        new.ok(&["pool", "update", "both", "--set", "hosts.keep_results=4m"]).await?;
+
+        for (terminal, expected) in [(&old, "240s".into()), (&new, Value::Null)] {
+            terminal.ok(&["pool", "update", "both", "--set", "hosts={max=5}"]).await?;
+            let hosts = settings(&new, "both").await?["hosts"].clone();
+            ensure!(hosts["max"] == 5 && hosts["keepResults"] == expected, "{hosts}");
+        }
+        Ok(())
+    });
+}

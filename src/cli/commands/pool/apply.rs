@@ -10,9 +10,11 @@ use remuda_daemon::settings::ConfigError;
 use remuda_wire::v1::{CreatePoolRequest, GetPoolRequest, Pool, PoolSpec, UpdatePoolRequest};
 use serde_json::{Value, json};
 
+use super::print_warnings;
 use crate::args::{Context, PoolApplyArgs};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
+use crate::output::streams::print_note;
 use crate::output::{self, Format};
 use crate::pool_spec::{self, DesiredPool};
 
@@ -66,7 +68,7 @@ async fn apply_pool(
                 validate_only: dry_run,
                 actor: user_at_host(),
             };
-            client.write(request).await?;
+            print_warnings(client.write(request).await?.pool.as_ref());
             return Ok(PoolChange { pool, action: "created", changes: Vec::new() });
         }
         Err(error) => return Err(error.into()),
@@ -74,7 +76,12 @@ async fn apply_pool(
 
     let mut request = UpdatePoolRequest {
         update_mask: Some(prost_types::FieldMask { paths: pool_spec::known_paths(&wanted.spec) }),
-        pool: Some(Pool { name: pool.clone(), etag: current.etag, spec: Some(wanted.spec), ..Default::default() }),
+        pool: Some(Pool {
+            name: pool.clone(),
+            etag: current.etag.clone(),
+            spec: Some(wanted.spec),
+            ..Default::default()
+        }),
         request: None,
         validate_only: true,
         actor: user_at_host(),
@@ -88,17 +95,23 @@ async fn apply_pool(
         preview => preview,
     };
 
-    let changes = match (&current.spec, &preview?.pool.unwrap_or_default().spec) {
-        (Some(from), Some(to)) if format == Format::Table => pool_spec::write::describe_changes(from, to),
-        (from, to) => list_changed_settings(from.as_ref(), to.as_ref()),
+    let preview = preview?.pool.unwrap_or_default();
+    print_warnings(Some(&preview));
+
+    let changes = if format == Format::Table {
+        pool_spec::write::describe_changes(&current, &preview)
+    } else {
+        list_changed_settings(current.spec.as_ref(), preview.spec.as_ref())
     };
-    if changes.is_empty() {
-        return Ok(PoolChange { pool, action: "unchanged", changes });
-    }
-    if !dry_run {
+
+    // Setting a value to its default has no effect yet, but keeps it from following later changes of other settings.
+    if !dry_run && (!changes.is_empty() || preview.given_spec != current.given_spec) {
         client.write(UpdatePoolRequest { validate_only: false, ..request }).await?;
+        if changes.is_empty() {
+            print_note(format_args!("note: {pool} keeps its values, and has recorded which of them the file sets"));
+        }
     }
-    Ok(PoolChange { pool, action: "updated", changes })
+    Ok(PoolChange { pool, action: if changes.is_empty() { "unchanged" } else { "updated" }, changes })
 }
 
 fn print_changes(format: Format, changes: &[PoolChange], dry_run: bool) -> Result<(), Failure> {

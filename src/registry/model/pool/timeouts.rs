@@ -8,13 +8,17 @@
 //!                                           └─ health.check_timeout ── delays, periods and timeouts of the probes
 //! ```
 //!
-//! An unset outer timeout grows to fit its contents. Inside a timeout that was set, the unset ones shrink. A stored
-//! pool does not record what was set, so a value counts as unset if deriving it again gives the same result.
+//! An unset outer timeout grows to fit its contents. Inside a timeout that was set, the unset ones shrink. A pool
+//! that was saved below feature level 7 does not record what was set, so there a value counts as unset if deriving it
+//! again gives the same result.
 //!
 //! # Invariants
 //!
 //! * Raising the feature level to [`SETTINGS_LEVEL`](crate::limits::SETTINGS_LEVEL) applies these rules to stored
 //!   pools. Once that level is released, changing them needs a higher one.
+
+mod completion;
+mod warnings;
 
 use super::{PoolSpec, bounds};
 use crate::model::plan::{CleaningPlan, PlanStep, Probe, ProbeAction, StepKind};
@@ -189,6 +193,28 @@ impl PoolSpec {
         if fits && upgraded.violations().is_empty() { upgraded } else { with_periods }
     }
 
+    /// Returns a copy of these settings in which the unset timeouts ignore the grace period and the probes, as they did
+    /// before release 0.4.0. They may fit into `cleaning.timeout` where derived timeouts do not.
+    #[must_use]
+    pub fn with_fixed_timeouts(&self, unset: DerivedTimeouts) -> Self {
+        let mut spec = self.clone();
+
+        if unset.steps == DerivedSteps::BuiltIn {
+            spec.plan.scale_built_in_steps(spec.cleaning.timeout, None);
+        }
+        if unset.run {
+            let needed = sum([spec.plan.budget(), DEFAULT_CHECK_TIMEOUT, REPORT_TIME]);
+            spec.cleaning.timeout = needed.max(DEFAULT_RUN_TIMEOUT);
+        }
+        if unset.check {
+            spec.plan.check_timeout = spec.plan.default_check_timeout(spec.cleaning.timeout);
+        }
+        if unset.queue {
+            spec.cleaning.queue_max = spec.default_queue_max();
+        }
+        spec
+    }
+
     /// Returns the default `cleaning.queue_max`, which lets a cleaning run wait in the agent's queue for at least as
     /// long as one other run may take.
     fn default_queue_max(&self) -> Millis {
@@ -301,8 +327,13 @@ impl CleaningPlan {
     /// Returns the time that the health checks need if every probe is slow, rounded up to whole seconds. It assumes
     /// that each probe fails as often as allowed before it passes, and that every try uses its whole timeout.
     fn time_for_all_tries(&self) -> Millis {
+        self.time_for_tries(|probe| probe.failure_threshold.saturating_sub(1).saturating_add(probe.success_threshold))
+    }
+
+    /// Returns the time that the health checks can take with this number of tries for each probe, in whole seconds.
+    fn time_for_tries(&self, count_tries: impl Fn(&Probe) -> u32) -> Millis {
         let probes = self.probes.iter().map(|probe| {
-            let tries = probe.failure_threshold.saturating_sub(1).saturating_add(probe.success_threshold);
+            let tries = count_tries(probe);
             let pauses = times(probe.period, tries.saturating_sub(1));
             sum([probe.initial_delay, times(probe.timeout.plus(TRY_OVERHEAD), tries), pauses])
         });

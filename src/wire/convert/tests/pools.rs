@@ -469,3 +469,29 @@ fn update_identity_depends_on_the_request_not_the_merged_settings() {
         assert_ne!(identity(&asked), identity(&other), "{other:?}");
     }
 }
+
+#[test]
+fn update_keeps_and_reports_only_what_the_clients_release_does_not_know() {
+    let hosts = v1::HostSettings { max: 3, keep_results: seconds(60), ..Default::default() };
+    let current = create(v1::PoolSpec { hosts: Some(hosts), share_by: "team".into(), ..Default::default() }).unwrap();
+    let new_hosts = Some(v1::HostSettings { max: 5, ..Default::default() });
+
+    for (release, hosts, path, kept) in [
+        (None, None, "*", Some("share_by, hosts")),
+        (Some("latest"), None, "*", Some("share_by, hosts")),
+        (Some("0.2.0"), None, "*", Some("hosts")),
+        (Some("0.10.0"), None, "*", None),
+        (None, new_hosts, "*", Some("hosts.keep_results")),
+        (None, new_hosts, "hosts", Some("hosts.keep_results")),
+        (None, new_hosts, "hosts.keep_results", None),
+        (Some(crate::release::CURRENT), new_hosts, "hosts", None),
+    ] {
+        let pool = Some(v1::Pool { spec: Some(v1::PoolSpec { hosts, ..Default::default() }), ..Default::default() });
+        let update_mask = Some(FieldMask { paths: vec![path.to_owned()] });
+        let request = v1::UpdatePoolRequest { pool, update_mask, ..Default::default() };
+        let updated = pool_settings::update(&request, &current, crate::EXTENSIONS_LEVEL, release).unwrap();
+
+        assert_eq!(updated.warnings.first().and_then(|warning| warning.split(':').next()), kept, "{release:?} {path}");
+        assert_eq!(updated.spec.hosts.keep_results == Millis::mins(1), kept.is_some(), "{release:?} {path}");
+    }
+}

@@ -75,9 +75,10 @@ fn stored_contradiction_does_not_block_other_changes() {
     let mut short_check = stored_by_earlier_release(5, 30);
     short_check.plan.check_timeout = Millis::secs(3);
 
-    for (stored, field) in [(short_run, "spec.cleaning.timeout"), (short_check, "spec.health.check_timeout")] {
+    for (stored, field) in [(short_run, "lease.stop_grace"), (short_check, "health.check_timeout")] {
         let mut stored = stored.with_upgraded_timeouts();
-        assert_eq!(invalid_fields(create(pool::pool_spec_to_proto(&stored))), [field]);
+        assert_eq!(create(pool::pool_spec_to_proto(&stored)).unwrap(), stored);
+        assert!(stored.warnings()[0].starts_with(field));
         assert_eq!(update(&stored, pool::pool_spec_to_proto(&stored), &[]).unwrap(), stored);
 
         let updated = update(&stored, v1::PoolSpec { max_uses: 9, ..Default::default() }, &["max_uses"]);
