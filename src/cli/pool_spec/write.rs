@@ -265,7 +265,7 @@ fn quote_toml_string(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Parses a pool file and returns the pool as a replica below feature level 7 would report it, with defaults filled in.
+    /// Parses a pool file and returns the pool as a replica below feature level 7 would report it.
     fn with_defaults(file: &str) -> Pool {
         let spec = crate::pool_spec::parse_file("pools.toml".as_ref(), file)
             .unwrap_or_else(|wrong| panic!("{wrong:?}\n{file}"))
