@@ -9,6 +9,7 @@
 //!                              ├──> acceptance  health checks, cleanup and metrics against the true state of a host
 //!                              ├──> scripts     the states and grants that the lifecycle scripts expect
 //!                              ├──> by_job      returns by worker and job end only the lease that their caller means
+//!                              ├──> obligations declarations and orders keep a worker out of service
 //!                              ├──> secrets     no call with a wrong secret is accepted
 //!                              ├──> handover    former holders have stopped before their resource is reset
 //!                              ├──> recovers    healthy workers are back in service at the end
@@ -41,6 +42,7 @@ mod members;
 mod model;
 #[cfg(test)]
 mod mutations;
+mod obligations;
 pub(crate) mod preview;
 mod progress;
 mod receipts;
@@ -190,6 +192,7 @@ pub(crate) fn check(store: &Store) -> Result<Results> {
         criteria = counts;
         findings.push(acceptance);
 
+        findings.extend(obligations::run_checker(input.events, input.details));
         findings.extend(by_job::run_checker(input.events, input.details));
         if test.stored_options().is_ok_and(|options| options.workload == Workload::Handover) {
             let (finding, counts) = handover::run_checker(input.events, input.ops, input.details);

@@ -136,7 +136,9 @@ impl Traffic {
             for number in 0..lifecycle::CLIENTS {
                 clients.spawn(lifecycle::run_scripts(Arc::clone(&load), cluster.new_client(number as u64)?, number));
             }
-            clients.spawn(lifecycle::repeat_return_scripts(Arc::clone(&load), cluster.new_client(0)?));
+            for (number, scripts) in (lifecycle::CLIENTS..).zip(lifecycle::REPEATED) {
+                clients.spawn(lifecycle::repeat_scripts(Arc::clone(&load), cluster.new_client(0)?, number, scripts));
+            }
         }
         let roles = roles(options.workload, !options.full, options.clients, options.replicas);
         for (number, role) in (0..).zip(roles.into_iter().chain(others)) {

@@ -94,6 +94,8 @@ fn revision(detail: &Detail) -> Option<u64> {
         | Detail::Script { .. }
         | Detail::ReturnedByJob { .. }
         | Detail::WrongSecret { .. }
+        | Detail::Imposed { .. }
+        | Detail::Revoking { .. }
         | Detail::Accessed(_) => None,
         Detail::Granted { revision, .. }
         | Detail::Renewed { revision, .. }
@@ -153,6 +155,8 @@ impl<'a> DetailsChecker<'a> {
             | Detail::Script { .. }
             | Detail::ReturnedByJob { .. }
             | Detail::WrongSecret { .. }
+            | Detail::Imposed { .. }
+            | Detail::Revoking { .. }
             | Detail::Accessed(_) => {}
             Detail::Granted { worker, epoch, revision, until, ttl } => {
                 self.require(*ttl == 0 || *until >= now + ttl, || {

@@ -52,6 +52,21 @@ pub(crate) enum Detail {
     ReturnedByJob { call: JobReturn, response: JobReturnResponse },
     /// A call with a lease's epoch and job id, but another secret, was accepted or refused.
     WrongSecret { call: LeaseCall, worker: String, epoch: u64, accepted: bool },
+    /// The cluster acknowledged a declaration or an operator's order at `revision`.
+    Imposed { worker: String, obligation: Obligation, revision: u64 },
+    /// A client is about to revoke the worker's obligations. It has already seen the revision `after`.
+    Revoking { worker: String, after: u64 },
+}
+
+/// A declaration or an operator's order that keeps a worker out of service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Obligation {
+    Broken,
+    DoNotReuse,
+    Maintenance,
+    Retirement,
+    Cordon,
+    Drain,
 }
 
 /// A call that needs the secret of a lease.

@@ -13,6 +13,7 @@ pub(crate) const POOL_PREFIX: &str = "script-";
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Script {
     Lost,
+    LongAbsence,
     IdleCheck,
     CleaningTimeout,
     Reboot,
@@ -37,6 +38,7 @@ pub(crate) enum Script {
     ReusedJobId,
     WrongSecret,
     Confirmations,
+    LateDeclarations,
 }
 
 impl Script {

@@ -4,7 +4,7 @@
 use remuda_tests::guarantees::history::Condition;
 
 /// The guarantee that each checker verifies.
-const GUARANTEES: [(&str, &str); 32] = [
+const GUARANTEES: [(&str, &str); 33] = [
     ("single_holder", "A worker has at most one holder."),
     ("one_door", "A worker is on offer only after it was cleaned and checked."),
     ("fenced", "A lease or a run that has ended has no effect any more."),
@@ -28,6 +28,7 @@ const GUARANTEES: [(&str, &str); 32] = [
         "Reboots, declarations, selectors and operators' actions have the documented effect on workers and grants.",
     ),
     ("by_job", "A return by worker and job ends only the lease that its caller means."),
+    ("obligations", "A declaration or an order keeps its worker out of service until it is revoked."),
     ("secrets", "A wrong secret neither renews nor returns a lease."),
     ("handover", "Unless a holder is paused or cut off, it has stopped before its resource is cleaned."),
     ("recovers", "Once faults stop, every healthy worker is back in service within a minute."),

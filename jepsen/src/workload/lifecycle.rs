@@ -7,6 +7,7 @@
 //! A script that a fault interrupts is abandoned and repeated later, so only a definite response can be a violation.
 
 mod grants;
+mod obligations;
 mod returns;
 mod sessions;
 mod stage;
@@ -26,8 +27,11 @@ use crate::plan::scripts::{POOL_PREFIX, Script};
 use crate::plan::value_name;
 use stage::{Failure, Stage};
 
-/// The number of clients that run scripts. Three scripts wait for deadlines, which elections postpone by up to 15 s.
-pub(crate) const CLIENTS: usize = 5;
+/// The number of clients that run scripts. Four scripts wait for deadlines, which elections postpone by up to 15 s.
+pub(crate) const CLIENTS: usize = 6;
+/// The groups of scripts that have a client of their own, so that many faults meet them and they delay no other script.
+pub(crate) const REPEATED: [&[Script]; 2] =
+    [&[Script::Confirmations, Script::WrongSecret, Script::ReusedJobId], &[Script::LateDeclarations]];
 /// The pause between two scripts once each has been completed, which leaves the CPU to the other clients.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -51,13 +55,12 @@ pub(crate) async fn run_scripts(load: Arc<Load>, client: Client, number: usize) 
     Ok(())
 }
 
-/// Repeats the scripts about returns until the load is over, so that many faults meet them and they delay no other
-/// script.
-pub(crate) async fn repeat_return_scripts(load: Arc<Load>, client: Client) -> Result<()> {
-    let scripts = [Script::Confirmations, Script::WrongSecret, Script::ReusedJobId].into_iter().cycle();
-    let mut stage = Stage::new(Arc::clone(&load), client, CLIENTS);
+/// Repeats `scripts` as the client with this number until the load is over.
+pub(crate) async fn repeat_scripts(load: Arc<Load>, client: Client, number: usize, scripts: &[Script]) -> Result<()> {
+    let scripts = scripts.iter().copied().cycle();
+    let mut stage = Stage::new(Arc::clone(&load), client, number);
     for (turn, script) in scripts.enumerate().take_while(|_| !load.over.load(Ordering::Relaxed)) {
-        attempt(script, format!("{POOL_PREFIX}{CLIENTS}-{}-{turn}", value_name(script)), &mut stage, &load).await?;
+        attempt(script, format!("{POOL_PREFIX}{number}-{}-{turn}", value_name(script)), &mut stage, &load).await?;
         load.pause_if_throttled().await;
     }
     Ok(())
@@ -104,6 +107,8 @@ async fn run_script(script: Script, stage: &mut Stage) -> Result<(), Failure> {
         Script::ReusedJobId => returns::reused_job_id(stage).await,
         Script::WrongSecret => returns::wrong_secret(stage).await,
         Script::Confirmations => returns::confirmations(stage).await,
+        Script::LateDeclarations => obligations::late_declarations(stage).await,
+        Script::LongAbsence => obligations::long_absence(stage).await,
         Script::Lost => states::lost(stage).await,
         Script::IdleCheck => states::idle_check(stage).await,
         Script::CleaningTimeout => states::cleaning_timeout(stage).await,

@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 
 use super::sessions::replaced_live_session;
 use crate::cluster::fake_agent_pool;
+use crate::history::observations::Detail;
 use crate::plan::scripts::agent_id;
 use crate::workload::client::clean_receipt;
 use crate::workload::load::Load;
@@ -152,6 +153,15 @@ impl Stage {
         Ok(self.client.request_with(call_options(&self.load).with_effect(), request).await?.answer)
     }
 
+    /// Sends such a request, and returns `None` if the cluster refuses it because its lease has ended.
+    pub(super) async fn try_request<R: Call>(&self, request: R) -> Step<Option<R::Answer>> {
+        match self.client.request_with(call_options(&self.load).with_effect(), request).await {
+            Ok(response) => Ok(Some(response.answer)),
+            Err(error) if error.is("LEASE_ENDED") => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Sends a request that changes the registry at most once.
     pub(super) async fn write<R: Write>(&self, request: R) -> Step<R::Answer> {
         Ok(self.client.write_with(call_options(&self.load), request).await?.answer)
@@ -164,6 +174,11 @@ impl Stage {
             Err(error) if error.fact("decided_revision").is_some() && !error.is("REQUEST_TOO_OLD") => Ok(None),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Records a detail for the checkers.
+    pub(super) fn record(&self, detail: &Detail) -> Step {
+        self.load.details.put(detail).map_err(|error| Failure::Interrupted(format!("{error:#}")))
     }
 
     /// Returns a caller that lacks the secret of the script's leases.
@@ -400,12 +415,14 @@ impl Stage {
 
     /// Returns a worker's latest lease.
     pub(super) async fn end_lease(&self, worker: &str, outcome: JobOutcome) -> Step {
-        let v1::Lease { worker, epoch, job_id, .. } = self.latest_lease(worker);
+        self.write(self.return_request(&self.latest_lease(worker), outcome)).await.map(drop)
+    }
+
+    /// Builds the request with which the holder of a lease returns it.
+    pub(super) fn return_request(&self, lease: &v1::Lease, outcome: JobOutcome) -> v1::ReturnWorkerRequest {
+        let v1::Lease { worker, epoch, job_id, .. } = lease.clone();
         let secret = self.secret.bytes().to_vec();
-        let outcome = outcome.into();
-        self.write(v1::ReturnWorkerRequest { worker, job_id, epoch, secret, outcome, ..Default::default() })
-            .await
-            .map(drop)
+        v1::ReturnWorkerRequest { worker, job_id, epoch, secret, outcome: outcome.into(), ..Default::default() }
     }
 
     /// Returns a worker and cleans it, so that it is Available again.

@@ -6,14 +6,14 @@ use remuda_wire::v1::{self, JobOutcome, RetireWorkerRequest, SetMaintenanceReque
 use super::stage::{FOREVER, Stage, Step, expect, labels};
 
 /// The duration of the deadlines that a script waits for. It is the shortest that `idle_check` may be.
-const SHORT: prost_types::Duration = prost_types::Duration { seconds: 1, nanos: 0 };
+pub(super) const SHORT: prost_types::Duration = prost_types::Duration { seconds: 1, nanos: 0 };
 const SHORT_MS: u64 = 1_000;
 
-fn maintain(stage: &Stage, worker: &str) -> SetMaintenanceRequest {
+pub(super) fn maintain(stage: &Stage, worker: &str) -> SetMaintenanceRequest {
     SetMaintenanceRequest { name: stage.name(worker), ..Default::default() }
 }
 
-fn retire(stage: &Stage, worker: &str) -> RetireWorkerRequest {
+pub(super) fn retire(stage: &Stage, worker: &str) -> RetireWorkerRequest {
     RetireWorkerRequest { name: stage.name(worker), ..Default::default() }
 }
 
