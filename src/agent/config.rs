@@ -135,6 +135,14 @@ const REGISTRY_VALUE_FORMAT: Form = Form::Text(|text| {
         .then_some(())
         .ok_or_else(|| format!("must be of the form host[:port][/path], without https://, not {text:?}"))
 });
+/// The maximum length of a resource's name that the cluster accepts.
+const RESOURCE_BYTES_MAX: usize = 256;
+const RESOURCE_VALUE_FORMAT: Form = Form::Text(|text| {
+    let is_valid = text.len() <= RESOURCE_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
+    is_valid
+        .then_some(())
+        .ok_or_else(|| format!("must be at most {RESOURCE_BYTES_MAX} ASCII characters without spaces, not {text:?}"))
+});
 const WORKER_COUNT_RANGE: Form = Form::Number { min: 1, max: limits::WORKERS_MAX as u64 };
 const FIRST_UID_RANGE: Form = Form::Number { min: limits::UIDS_FROM_MIN, max: limits::UIDS_FROM_MAX };
 
@@ -287,6 +295,11 @@ remuda_daemon::settings! {
         /// workers must fit into one message of 4 MiB.
         #[serde(default)]
         annotations: BTreeMap<String, String> = Form::Table, Unset::Allowed;
+        /// Name of the database, device or other resource that a lease-only worker stands for, unique in the cluster.
+        /// Remuda then protects the resource when the worker is renamed or moves to another agent. Needs feature
+        /// level 7.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        resource: String = RESOURCE_VALUE_FORMAT, Unset::Allowed;
         /// Additional supplementary groups for this worker's jobs.
         #[serde(default)]
         groups: Vec<String> = GROUP_NAMES_VALUE_FORMAT, Unset::Allowed;
@@ -466,6 +479,7 @@ impl AgentConfig {
         if let Some(reason) = find_env_error(&self.env) {
             refuse("env", reason);
         }
+        let mut resources = std::collections::BTreeSet::new();
         let mut names = std::collections::BTreeSet::<String>::new();
         for (i, worker) in self.workers.iter().enumerate() {
             for (field, map, max_len) in [("labels", &worker.labels, 63), ("annotations", &worker.annotations, 1_024)] {
@@ -491,6 +505,15 @@ impl AgentConfig {
             }
             if let Some(reason) = find_env_error(&worker.env) {
                 refuse(&format!("workers[{i}].env"), reason);
+            }
+            let resource = &worker.resource;
+            if !resource.is_empty() {
+                let field = format!("workers[{i}].resource");
+                if self.commands {
+                    refuse(&field, "needs `commands = false`, because only a lease-only worker has one".to_owned());
+                } else if worker.worker_count() > 1 || !resources.insert(resource) {
+                    refuse(&field, format!("must be unique, but several workers would stand for `{resource}`"));
+                }
             }
             let own = worker.fixed_names();
             if let Some(name) = own.last().filter(|name| name.len() > limits::ID_MAX) {

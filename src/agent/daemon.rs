@@ -54,6 +54,7 @@ pub(crate) mod check;
 mod crashes;
 mod duplicates;
 mod finish;
+mod interrupted_runs;
 mod names;
 #[cfg(all(test, debug_assertions))]
 mod oom_kills;
@@ -136,6 +137,7 @@ impl Agent {
 
         let machine = state_dir.machine(&machine_id())?;
         let host = open_host(config, launcher)?;
+        interrupted_runs::kill_surviving_hooks(config, &state_dir, &host).await?;
         let boot_id = crate::os::process::boot_id().context("cannot read this host's boot id")?;
         let stop = CancellationToken::new();
         let closing = CancellationToken::new();
@@ -446,7 +448,16 @@ fn describe_workers(
             let known = settings.get(&handle.name);
             let labels = known.map(|known| known.labels.clone().into_iter().collect()).unwrap_or_default();
             let annotations = known.map(|known| known.annotations.clone().into_iter().collect()).unwrap_or_default();
-            v1::SessionWorker { name: handle.name.clone(), labels, annotations, epoch: facts.epoch, job: job.into() }
+            let pool = known.map(|known| format!("pools/{}", known.pool));
+            v1::SessionWorker {
+                name: handle.name.clone(),
+                labels,
+                annotations,
+                epoch: facts.epoch,
+                job: job.into(),
+                resource: known.map(|known| known.resource.clone()).unwrap_or_default(),
+                configured_pool: pool.filter(|pool| !handle.name.starts_with(&format!("{pool}/"))).unwrap_or_default(),
+            }
         });
         described.collect()
     })

@@ -28,9 +28,11 @@ mod failures;
 mod grants;
 mod handover;
 mod hosts;
+mod inheritance;
 mod jobs;
 mod leases;
 mod new_cluster;
+mod obligations;
 mod operators;
 mod outages;
 mod pools;
@@ -136,7 +138,8 @@ impl Entry<'_> {
             Command::CreatePool { pool, spec, actor } => self.create_pool(pool, spec, actor),
             Command::UpdatePool { pool, spec, etag, actor } => self.update_pool(pool, spec, *etag, actor),
             Command::DeletePool { pool, etag, actor } => self.delete_pool(pool, *etag, actor),
-            Command::OpenSession(open) => self.open_session(open),
+            Command::OpenSession(open) => self.open_session(open, &BTreeMap::new()),
+            Command::OpenSessionWithDetails(open, details) => self.open_session(open, details),
             Command::EndSession { session } => self.end_session(*session),
             Command::AcquireWorker(acquire) => self.acquire(acquire, None, mark),
             Command::AcquireWorkers { acquire, count } => self.acquire(acquire, Some(*count), mark),

@@ -342,6 +342,9 @@ pub enum Command {
     /// Returns a worker without the secret of its lease. Requires
     /// [`SCHEDULERS_LEVEL`](crate::limits::SCHEDULERS_LEVEL).
     ReturnJob(Box<ReturnJob>),
+    /// Opens a session like [`Self::OpenSession`], with further details about some of its workers. Requires
+    /// [`OBLIGATIONS_LEVEL`](crate::limits::OBLIGATIONS_LEVEL).
+    OpenSessionWithDetails(Box<OpenSession>, SessionDetails),
 }
 
 impl Command {
@@ -364,6 +367,7 @@ impl Command {
             }
             Self::BeginReturn { outcome: JobOutcome::FailedDoNotReuse, .. } => limits::LARGE_EXIT_STATUS_LEVEL,
             Self::ReturnJob(job) if job.outcome == JobOutcome::FailedDoNotReuse => limits::LARGE_EXIT_STATUS_LEVEL,
+            Self::OpenSessionWithDetails(..) => limits::OBLIGATIONS_LEVEL,
             Self::ReturnJob(_) => limits::SCHEDULERS_LEVEL,
             Self::OpenSession(open) if open.endpoint.is_empty() => limits::SCHEDULERS_LEVEL,
             Self::CreateTeamAccount { .. } => limits::CACHES_LEVEL,
@@ -474,6 +478,18 @@ pub struct WorkerPresence {
     pub epoch: Option<Token>,
     /// Whether the job of that lease still exists on the host.
     pub job: JobPresence,
+}
+
+/// The details of those workers of a session that have any.
+pub type SessionDetails = BTreeMap<WorkerId, WorkerDetails>;
+
+/// What an agent reports about a worker in addition to its [`WorkerPresence`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerDetails {
+    /// The name of the resource that a lease-only worker stands for, which is unique in the cluster.
+    pub resource: Option<Arc<str>>,
+    /// The pool that the agent's settings name, if the worker cannot move there yet.
+    pub configured_pool: Option<PoolId>,
 }
 
 /// Whether a lease's job still exists on the agent's host.

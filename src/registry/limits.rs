@@ -208,6 +208,11 @@ pub const HOST_STATUS_LEVEL: u32 = 6;
 pub(crate) const RETURN_STATISTICS_LEVEL: u32 = 6;
 /// The feature level from which pools, workers, waiters and accounts can store additional fields.
 pub const EXTENSIONS_LEVEL: u32 = 7;
+/// The feature level from which a worker keeps its owed cleaning, its declarations and its orders through every change
+/// of state, and a lease-only worker can name its resource.
+pub const OBLIGATIONS_LEVEL: u32 = 7;
+/// The number of removed workers and unclaimed resources whose obligations are kept. Each takes a few hundred bytes.
+pub(crate) const INHERITANCES_MAX: usize = if cfg!(test) { 3 } else { 100_000 };
 /// The maximum number of unread results of detached jobs that are recorded for a host. Every heartbeat lists them, and
 /// only the latest result determines how long the host is kept.
 pub const UNREAD_RESULTS_MAX: usize = 32;

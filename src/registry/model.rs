@@ -7,6 +7,7 @@ pub mod group;
 pub(crate) mod handover;
 pub mod health;
 pub mod host;
+pub(crate) mod inheritance;
 pub mod job;
 pub mod lease;
 pub mod lineage;

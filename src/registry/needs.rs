@@ -9,6 +9,8 @@
 //! * The work per pool grows with its waiting selectors, label sets, agents, job keys and former holders, but not with
 //!   its workers.
 
+mod agent_settings;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -87,6 +89,10 @@ pub enum NeedKind {
     HostsAwaitAdoption,
     /// Lease-only workers are not cleaned, because former holders may still be using them.
     HandoverWaiting,
+    /// Lease-only workers appear to stand for the same resource.
+    ResourceShared,
+    /// A worker stays in its pool, although its agent's settings name another.
+    PoolChangePending,
 }
 
 /// Additional details about a problem.
@@ -106,6 +112,8 @@ pub enum Detail {
     Text(Arc<str>),
     /// The time at which the problem ends by itself.
     Until(LogTime),
+    /// The worker whose running lease causes the problem, and the latest time at which the problem ends.
+    UntilLeaseEnds(WorkerId, LogTime),
 }
 
 /// A problem that needs an operator's attention.
@@ -137,9 +145,9 @@ impl Need {
             NeedKind::PoolTooSmall => 7,
             NeedKind::WaitsInVain => 6,
             NeedKind::AgentSilent | NeedKind::WorkersRefused | NeedKind::AgentUnreachable => 5,
-            NeedKind::ProbeSuspended => 4,
+            NeedKind::ProbeSuspended | NeedKind::ResourceShared => 4,
             NeedKind::JobKeyFenced | NeedKind::AllJobsFailing => 3,
-            NeedKind::WorkersOutOfService | NeedKind::HandoverWaiting => 2,
+            NeedKind::WorkersOutOfService | NeedKind::HandoverWaiting | NeedKind::PoolChangePending => 2,
             NeedKind::WorkersHeldBack => 1,
         };
         kind * 1_000_000 + self.count.min(999_999)
@@ -189,14 +197,18 @@ impl State {
     /// can last for a day unless an operator ends it.
     fn handover_problem(&self, pool: &PoolId) -> Option<Need> {
         let waiting = self.handovers_in(pool);
-        let last_deadline = *waiting.values().max()?;
+        let (last_worker, &last_deadline) = waiting.iter().max_by_key(|(_, deadline)| **deadline)?;
+        let detail = match self.awaited_lease(last_worker) {
+            Some(leased) => Detail::UntilLeaseEnds(leased.id.clone(), last_deadline),
+            None => Detail::Until(last_deadline),
+        };
         let only_worker = waiting.keys().next().filter(|_| waiting.len() == 1).map(|id| (*id).clone());
 
         Some(Need {
             kind: NeedKind::HandoverWaiting,
             pool: pool.clone(),
             subject: only_worker.as_ref().map(|worker| worker.name.clone()).unwrap_or_default(),
-            detail: Detail::Until(last_deadline),
+            detail,
             worker: only_worker,
             count: waiting.len() as u64,
             since: waiting.keys().filter_map(|id| self.workers.get(id)).map(|worker| worker.entered.at).min(),

@@ -437,6 +437,14 @@ pub enum Refusal {
         /// The number of its managed hosts.
         hosts: u32,
     },
+    /// Another agent's worker stands for the resource that a worker names.
+    #[error("worker {owner} of another agent stands for resource {resource}")]
+    ResourceInUse {
+        /// The name of the resource.
+        resource: Arc<str>,
+        /// The worker that has the resource.
+        owner: WorkerId,
+    },
 }
 
 impl Refusal {

@@ -365,6 +365,10 @@ reasons! {
         "The worker's name belongs to another agent."
         "`remuda needs` shows how to free the name, usually with `remuda worker release`. Or remove `name` from the \
          agent's settings to get a generated one."
+    RESOURCE_IN_USE(ResourceInUse) AlreadyExists Absent 0
+        "The worker names a resource that a worker of another agent stands for."
+        "The agent keeps trying, and succeeds once the other agent has stopped and its worker's lease has ended. A \
+         worker in another pool must be retired first. If the resources differ, change `resource`."
     WORKER_RETIRED(WorkerRetired) FailedPrecondition Absent 0
         "The worker has been retired, so it cannot be registered again."
         "Register it under a new name."

@@ -311,6 +311,14 @@ state_reasons! {
              column of `remuda needs` has the deadline."
             "Wait for the holder's return or the deadline. If you know that nobody uses a worker, run \
              `remuda worker confirm-stopped`."
+        ResourceShared RESOURCE_SHARED
+            "Lease-only workers have identical annotations, so they may stand for one resource. Two jobs could then \
+             use that resource at the same time."
+            "Retire the duplicates. If the resources differ, give each worker its own `resource` in its agent's \
+             settings."
+        PoolChangePending POOL_CHANGE_PENDING
+            "An agent's settings name another pool for a worker, but the worker is still leased out in its old pool."
+            "Retire the worker with `remuda worker retire`, and then restart its agent."
     }
 }
 

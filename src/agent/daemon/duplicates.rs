@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use crate::config::WorkerConfig;
 
-/// Logs a warning for each group of workers whose annotations are identical and not empty.
+/// Logs a warning for each group of workers that name no resource, and whose annotations are identical and not empty.
 pub(super) fn warn_about_identical_annotations(workers: &[WorkerConfig]) {
     let mut groups = BTreeMap::<_, Vec<String>>::new();
-    for worker in workers.iter().filter(|worker| !worker.annotations.is_empty()) {
+    for worker in workers.iter().filter(|worker| worker.resource.is_empty() && !worker.annotations.is_empty()) {
         // A worker's devices become an annotation too.
         let resource = (&worker.annotations, &worker.devices);
         groups.entry(resource).or_default().push(format!("{}/{}", worker.pool, worker.name));

@@ -340,6 +340,7 @@ impl AgentService for Service {
                 heartbeat_interval,
                 workers,
                 departures: true,
+                resources: true,
             })
         })?;
 

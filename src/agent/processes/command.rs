@@ -127,7 +127,11 @@ pub(crate) async fn run_pool_command(
 /// Kills every process that a hook or probe left behind, found by the cleaning run's cgroup or its marker environment
 /// variable, and then removes the cgroup.
 async fn kill_leftovers(target: &Target) -> StepTally {
-    let scope = ProcessSearchScope { roots: target.roots.clone(), tokens: target.run..=target.run };
+    kill_pool_commands(ProcessSearchScope { roots: target.roots.clone(), tokens: target.run..=target.run }).await
+}
+
+/// Kills the hooks and probes of the cleaning runs in `scope`, with everything that they have started.
+pub(crate) async fn kill_pool_commands(scope: ProcessSearchScope) -> StepTally {
     let swept = super::spawn_blocking_in_span(move || {
         // Use a separate token, because whoever cancels the run is waiting for exactly this cleanup.
         let control = StepControl::new(limits::KILL_TIMEOUT, &CancellationToken::new());

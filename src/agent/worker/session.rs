@@ -343,6 +343,10 @@ impl SessionManager {
         let (revision, term) = stood_at(response.header.as_ref());
         let session = response.session;
 
+        if !response.resources && request.workers.iter().any(|worker| !worker.resource.is_empty()) {
+            tracing::warn!("this cluster ignores the setting `resource`: upgrade it, and then restart this agent");
+        }
+
         let mut refused = 0;
         let mut refusals = BTreeMap::new();
         for result in &response.workers {

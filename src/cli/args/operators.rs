@@ -178,7 +178,7 @@ pub(crate) enum WorkerCommand {
     Maintenance(MaintenanceArgs),
     /// Clean and check a worker that is in maintenance or free, and put it back into service. With --host
     /// or --selector, free workers are included only if they are lease-only
-    Resume(WorkerOperationArgs),
+    Resume(ResumeArgs),
     /// Remove a worker permanently, immediately if it is free or else after its current lease
     Retire(RetireArgs),
     /// Free the name of a worker whose agent is lost, so that another agent can register a worker under it
@@ -303,6 +303,15 @@ pub(crate) struct MaintenanceArgs {
     pub(crate) hold: bool,
     #[command(flatten)]
     pub(crate) lease: LeaseEpochArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ResumeArgs {
+    #[command(flatten)]
+    pub(crate) operation: WorkerOperationArgs,
+    /// Clean only the selected workers that are free. Workers in maintenance and pending operator actions are left alone
+    #[arg(long, conflicts_with = "workers")]
+    pub(crate) free: bool,
 }
 
 #[derive(Debug, Args)]

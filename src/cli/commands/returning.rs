@@ -32,10 +32,11 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
         print_note(format_args!("remuda: status {status} is above 255, so it counts as a failure without a number"));
     }
 
+    let may_declare = args.exit_code.is_some() || matches!(args.outcome, OutcomeArg::Broken | OutcomeArg::DoNotReuse);
     if args.no_wait {
         begun.report_without_waiting(&client, context.output).await
     } else {
-        begun.wait_and_report(&client, context.output).await
+        begun.wait_and_report(&client, context.output, may_declare).await
     }
 }
 
@@ -104,6 +105,11 @@ async fn take_from_local_command(client: &Client, key: &LeaseKey, args: &ReturnA
         // An earlier attempt may have stopped the job.
         Err(error) if error.is(reasons::JOB_NOT_FOUND.name) => {}
         Err(error) => return Err(error.into()),
+    }
+
+    if matches!(args.outcome, OutcomeArg::Broken | OutcomeArg::DoNotReuse) {
+        let message = format!("the declaration was not recorded, so use `remuda worker maintenance {worker}`");
+        return Err(Failure::Other(message));
     }
 
     let job = client.request(GetJobRequest { worker, epoch: key.epoch, read: None }).await?.job;

@@ -1,6 +1,7 @@
 //! The `remuda worker` commands. Listing and inspecting are implemented here, and operator actions in `actions.rs`.
 
 pub(crate) mod actions;
+mod resume;
 
 use remuda_client::Client;
 use remuda_wire::v1::{self, worker::State};
@@ -20,7 +21,10 @@ pub(crate) async fn run_worker_command(context: &Context, command: WorkerCommand
             let listed = list_workers(&client, args).await?;
             output::print(format, &listed)?;
             if format == output::Format::Table
-                && listed.workers.iter().any(|it| tables::delaying_handover(it).is_some())
+                && listed
+                    .workers
+                    .iter()
+                    .any(|it| tables::delaying_handover(it).is_some_and(|it| it.leased_worker.is_empty()))
             {
                 streams::print_note(format_args!("hint: {}", handover::describe_remedy("WORKER")));
             }
@@ -47,7 +51,8 @@ pub(crate) async fn run_worker_command(context: &Context, command: WorkerCommand
         }
         WorkerCommand::Cordon(args) => apply_action(context, &args, WorkerAction::Cordon).await,
         WorkerCommand::Uncordon(args) => apply_action(context, &args, WorkerAction::Uncordon).await,
-        WorkerCommand::Resume(args) => apply_action(context, &args, WorkerAction::Resume).await,
+        WorkerCommand::Resume(args) if args.free => resume::resume_free_workers(context, &args.operation).await,
+        WorkerCommand::Resume(args) => apply_action(context, &args.operation, WorkerAction::Resume).await,
         WorkerCommand::Release(args) => apply_action(context, &args, WorkerAction::Release).await,
         WorkerCommand::ConfirmStopped(args) => apply_action(context, &args, WorkerAction::ConfirmStopped).await,
         WorkerCommand::Retire(RetireArgs { operation, now, lease }) => {

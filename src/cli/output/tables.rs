@@ -134,8 +134,14 @@ pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String
     let maintenance = w.maintenance.as_ref();
     let mut annotations = w.annotations.clone();
     let share = super::resources::take_share(&mut annotations);
-    let describe_handover =
-        |waiting| format!("{}\n{}", handover::describe_wait(waiting), handover::describe_remedy(&short_name(&w.name)));
+    let describe_handover = |waiting: &v1::Handover| {
+        let remedy = if waiting.leased_worker.is_empty() {
+            &handover::describe_remedy(&short_name(&w.name))
+        } else {
+            handover::AWAITED_LEASE_REMEDY
+        };
+        format!("{}\n{remedy}", handover::describe_wait(waiting))
+    };
 
     key_value_list(vec![
         ("worker", w.name.clone()),
@@ -147,6 +153,7 @@ pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String
             if terminal::stdout_is_terminal() { "reported" } else { "declared" },
             enum_label(w.declared().as_str_name(), "DECLARATION_"),
         ),
+        ("dirty from", w.uncleaned_job_id.clone()),
         ("failed jobs", w.failed_jobs.join(" ") + if w.fenced { " (quarantined)" } else { "" }),
         ("ordered by", maintenance.map(operator_and_reason).unwrap_or_default()),
         ("evidence", maintenance.map(|m| m.evidence.clone()).unwrap_or_default()),
@@ -163,6 +170,7 @@ pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String
         ("uses", w.uses.to_string()),
         ("labels", format_labels(&w.labels)),
         ("annotations", format_labels(&annotations)),
+        ("resource", w.resource.clone()),
         ("agent", w.agent.clone()),
         ("executions", w.execution_endpoint.clone()),
         ("capabilities", w.capabilities.join(" ")),

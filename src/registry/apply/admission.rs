@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! * A cordoned worker is never offered, and a worker with a stale receipt is never admitted.
+//! * A worker with an obligation is never offered, and a worker with a stale receipt is never admitted.
 //! * A newly offered worker is granted to the first matching waiter in the same log entry.
 
 use crate::id::{Token, WorkerId};
@@ -24,7 +24,7 @@ impl Entry<'_> {
         let WorkerState::Ready { cleaned_at } = worker.state else {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         };
-        if worker.cordon.is_some() {
+        if !worker.may_be_offered() {
             return Err(Refusal::WrongState { worker: id.clone(), state: StateKind::Ready });
         }
         if self.now().since(cleaned_at) > self.spec(id).ready_max_age {
@@ -41,7 +41,7 @@ impl Entry<'_> {
     pub(super) fn offer_unless_cordoned(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
-        if worker.cordon.is_some() {
+        if !worker.may_be_offered() {
             self.release_unsatisfiable(id);
             return;
         }

@@ -36,6 +36,10 @@ impl Entry<'_> {
         let spec = self.spec(id).clone();
         let next = self.state.change_worker(id, |worker| {
             worker.record_recovery(&spec.maintenance, &spec.breaker, now);
+            worker.edit_extensions(|fields| {
+                fields.uncleaned_job = None;
+                fields.cleaning_until = None;
+            });
             worker.pending_move.take()
         });
         let exit = match next.map(|next| (next.then, next.by, next.audit)) {

@@ -124,6 +124,9 @@ impl Entry<'_> {
         cause: Cause,
         begin: CleaningStartDetails,
     ) -> Token {
+        // Whatever has started this cleaning, it must end as the worker's orders demand.
+        self.state.edit_worker(id).restore_pending_move();
+
         let cleaning = self.create_first_cleaning_run(id, cause, &begin);
         let return_id = cleaning.return_id;
         let detail = TransitionDetail { audit: begin.audit, ..cleaning_event_detail(&cleaning) };
@@ -141,6 +144,7 @@ impl Entry<'_> {
         let to = WorkerState::Lost { give_up_at };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.cleaning().is_some() {
+            self.record_interrupted_cleaning(id);
             let exit = CleaningExit { step: Step::Silence, to, result: ReturnResult::Lost, audit: None };
             self.leave_cleaning(id, CleaningRunResult::without_report(Verdict::Lost), exit);
         } else {

@@ -3,8 +3,8 @@
 //!
 //! A retired worker's row is kept until its agent acknowledges the retirement, since the agent would otherwise register
 //! the worker again. A disconnected agent may never do so, so a row without a session is removed after
-//! `retention.lost`. If the agent returns later than that, the worker joins as a new one: it is cleaned first and gets
-//! higher tokens.
+//! `retention.lost`. If the agent returns later than that, the worker joins as a new one: it is cleaned first, gets
+//! higher tokens and inherits the obligations of the removed row.
 //!
 //! # Invariants
 //!
@@ -14,7 +14,7 @@
 use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
-use crate::model::worker::{Cause, MaintenanceReason, RetiredReason, StateKind, Step, WorkerState};
+use crate::model::worker::{Cause, MaintenanceReason, OrderKind, RetiredReason, StateKind, Step, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::store::index::deadline;
@@ -40,7 +40,8 @@ impl Entry<'_> {
             self.check_deadline_passed(maintenance.retry_at.ok_or(Refusal::NothingOwed)?)?;
         }
 
-        let retry_increment = u16::from(maintenance.reason != MaintenanceReason::Held);
+        let ends_hold = maintenance.reason == MaintenanceReason::Held;
+        let retry_increment = u16::from(!ends_hold);
         let is_free = self.is_retry_exempt_from_limit(worker);
         let ends_quarantine = worker.failures().quarantined && self.has_feature_level(limits::AVAILABILITY_LEVEL);
         self.state.change_worker(id, |worker| {
@@ -52,6 +53,9 @@ impl Entry<'_> {
                 worker.edit_rare_fields(|rare| rare.failures.outages.remove_strikes_at(failed_at));
             } else {
                 worker.retries = worker.retries.saturating_add(retry_increment);
+            }
+            if ends_hold {
+                worker.revoke_orders(|order| order.kind() == OrderKind::Hold);
             }
             if ends_quarantine {
                 worker.clear_failed_jobs();

@@ -66,9 +66,15 @@ impl Entry<'_> {
             (_, Some(next)) if next.then == TargetState::Retired => (Some(next.clone()), None),
             (_, next) => (None, next.map(|next| next.audit.clone())),
         };
+
+        // A cordon takes the place of every order but a retirement.
+        let is_replaced = |order: &PendingMove| order.then != TargetState::Retired;
+        let replaced = worker.extensions().orders.iter().rfind(|order| is_replaced(order));
+        let hold = hold.or_else(|| replaced.map(|order| order.audit.clone()));
         if let Some(hold) = hold.filter(|_| worker.cordon.is_none()) {
             self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(hold)));
         }
+        self.state.edit_worker(id).edit_extensions(|fields| fields.orders.retain(|order| !is_replaced(order)));
 
         let is_new = retirement.is_none();
         let next = retirement.unwrap_or_else(|| PendingMove {

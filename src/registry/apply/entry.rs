@@ -167,6 +167,9 @@ impl<'a> Entry<'a> {
             } else if let WorkerState::Busy(lease) = &to {
                 worker.token = lease.epoch;
             }
+            if kind == StateKind::Maintenance && detail.audit.is_some() {
+                worker.complete_drain_order();
+            }
             let left = std::mem::replace(&mut worker.state, to);
             (left, worker.agent.clone(), worker.session, moment.since(since))
         });
@@ -239,7 +242,7 @@ impl<'a> Entry<'a> {
             session: worker.session,
             elapsed: self.moment.since(worker.entered),
             actor: None,
-            because: None,
+            because: detail.because,
             evidence: None,
         })));
     }

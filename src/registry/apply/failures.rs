@@ -82,6 +82,7 @@ impl Entry<'_> {
             return;
         }
         if self.state.change_worker(id, |worker| worker.record_declaration(declared)) {
+            self.state.edit_worker(id).generation += u64::from(self.keeps_obligations());
             self.emit_worker_note(id, Note::Declared { declared, job: cleaning.job.clone() });
         }
         self.count_dirty_worker(id, cleaning.job_key.as_ref());

@@ -7,7 +7,8 @@
 //!
 //! Every lease ends in `end_lease`, which records the holder here unless the command carries its confirmation. Every
 //! cleaning run takes its start time from [`Entry::earliest_cleaning_time`], and no report is accepted before that. Two
-//! other events add holders: a change of an agent's workers (`moves.rs`), and a restore (`restore.rs`).
+//! other events add holders: a change of an agent's workers (`resources.rs` if they name their resources, and
+//! `moves.rs` if not), and a restore (`restore.rs`).
 //!
 //! # Invariants
 //!
@@ -16,6 +17,7 @@
 
 mod level5;
 mod moves;
+mod resources;
 mod restore;
 
 use crate::event::Note;
@@ -106,10 +108,12 @@ impl Entry<'_> {
             return None;
         }
 
-        // The job was stopped, so its failure says nothing about the worker. An explicit declaration does, unless an
-        // operator has already taken the worker out of service.
+        // The job was stopped, so its failure says nothing about the worker. An explicit declaration does, but earlier
+        // feature levels ignore it if the worker is already out of service.
         let is_binding = kind != StateKind::Maintenance && !self.spec(id).failure_options.advisory_declarations;
-        if let Some(declared) = outcome.declares().filter(|_| is_binding)
+        if self.keeps_obligations() {
+            self.record_late_declaration(id, outcome);
+        } else if let Some(declared) = outcome.declares().filter(|_| is_binding)
             && self.state.change_worker(id, |worker| worker.record_declaration(declared))
         {
             self.emit_worker_note(id, Note::Declared { declared, job: Some(job) });
@@ -127,7 +131,11 @@ impl Entry<'_> {
         self.emit_worker_note(id, Note::HolderStopped { actor: audit.actor, because: audit.reason });
 
         self.stop_awaiting_moved_resources(id);
-        if let Some(epoch) = self.state.former_holders.remove(id).and_then(|holder| holder.epoch) {
+        let awaited = self.state.former_holders.remove(id).and_then(|holder| holder.epoch);
+
+        // An inherited holder may be using a resource that has since moved on to yet another worker.
+        let own = self.state.workers.get(id).and_then(|worker| worker.last_lease.as_ref()).map(|lease| lease.epoch);
+        if let Some(epoch) = awaited.filter(|_| awaited == own || !self.keeps_obligations()) {
             self.forget_holder(id, epoch);
         }
         self.reschedule_cleaning(id);
@@ -148,6 +156,7 @@ impl Entry<'_> {
         if self.state.former_holders.get(id).is_some_and(|holder| holder.epoch == Some(epoch)) {
             self.state.former_holders.remove(id);
         }
+        self.forget_holder_of_former_resource(id, epoch);
         self.reschedule_moved_holder(id, epoch, self.now());
     }
 

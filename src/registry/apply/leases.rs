@@ -6,7 +6,8 @@
 //! # Invariants
 //!
 //! * However a lease ends, its worker moves to Cleaning. A later request for that lease is refused and told what
-//!   superseded it. The exception is a return that a lease-only worker waits for (see `handover.rs`).
+//!   superseded it. The exceptions are a return that a lease-only worker waits for (see `handover.rs`), and a second
+//!   return with a new declaration (see `obligations.rs`).
 //! * A renewal never extends a lease past `lease.max` or a drain's deadline, and never shortens it.
 
 use crate::command::ReturnJob;
@@ -123,7 +124,10 @@ impl Entry<'_> {
         if !held {
             let refusal = stale_lease_refusal(worker, epoch, secret);
             let was_holder = matches!(refusal, Refusal::LeaseEnded { .. });
-            let return_id = was_holder.then(|| self.accept_late_return(id, epoch, outcome)).flatten().ok_or(refusal)?;
+            let return_id = was_holder.then(|| {
+                self.accept_late_return(id, epoch, outcome).or_else(|| self.accept_second_return(id, epoch, outcome))
+            });
+            let return_id = return_id.flatten().ok_or(refusal)?;
             return Ok(Outcome::ReturnBegun { worker: id.clone(), return_id });
         }
 
@@ -146,8 +150,12 @@ impl Entry<'_> {
 
         if !is_held {
             let return_id = work_stopped.then(|| self.accept_late_return(id, epoch, outcome)).flatten();
+            if return_id.is_some() {
+                self.emit_worker_note(id, Note::HolderStopped { actor, because: "".into() });
+            }
+
+            let return_id = return_id.or_else(|| self.accept_second_return(id, epoch, outcome));
             let return_id = return_id.ok_or_else(|| Refusal::LeaseEnded { worker: id.clone(), epoch, end: None })?;
-            self.emit_worker_note(id, Note::HolderStopped { actor, because: "".into() });
             return Ok(Outcome::ReturnBegun { worker: id.clone(), return_id });
         }
 
@@ -206,6 +214,10 @@ impl Entry<'_> {
         });
         if let Some(outcome) = counted {
             self.record_job_outcome(id, outcome);
+        }
+
+        if self.keeps_obligations() {
+            self.record_obligations_of_lease(id, epoch, acquired_as.clone(), end.outcome);
         }
 
         let audit = end.audit;

@@ -97,7 +97,7 @@ impl Entry<'_> {
             if worker.cordon.take().is_some() {
                 worker.drain = None;
             }
-            worker.pending_move.take_if(|next| next.by == MoveOrigin::Drain);
+            worker.revoke_orders(|order| order.by == MoveOrigin::Drain);
         });
         self.emit_worker_note(id, Note::Uncordoned { actor: audit.actor, because: audit.reason });
         self.restart_run_if_scope_changed(id);
@@ -121,7 +121,7 @@ impl Entry<'_> {
         });
         match then {
             TargetState::Ready => {
-                self.state.change_worker(id, |worker| worker.pending_move.take_if(|next| next.by == MoveOrigin::Drain));
+                self.state.change_worker(id, |worker| worker.revoke_orders(|order| order.by == MoveOrigin::Drain));
                 self.restart_run_if_scope_changed(id);
             }
             TargetState::Maintenance | TargetState::Retired | TargetState::Held => {
@@ -148,6 +148,10 @@ impl Entry<'_> {
     }
 
     fn change_state_after_cleaning(&mut self, id: &WorkerId, then: TargetState, by: MoveOrigin, audit: AuditInfo) {
+        if self.keeps_obligations() {
+            self.state.change_worker(id, |worker| worker.add_order(PendingMove { then, by, audit: audit.clone() }));
+        }
+
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
             StateKind::Cleaning | StateKind::Busy => {
@@ -185,6 +189,8 @@ impl Entry<'_> {
     /// Brings a worker back from Maintenance by resetting its failures and cleaning it, or cleans a free worker again.
     /// For a worker in another state, cancels any state change that an operator has scheduled for it.
     fn resume_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
+        self.state.change_worker(id, |worker| worker.revoke_orders(|_| true));
+
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.state.kind() == StateKind::Maintenance {
             self.state.change_worker(id, Worker::reset_failures);
@@ -201,7 +207,6 @@ impl Entry<'_> {
             self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, details);
             return;
         }
-        self.state.change_worker(id, |worker| worker.pending_move = None);
         self.emit_worker_note(
             id,
             Note::NextOrdered { then: TargetState::Ready, actor: audit.actor, because: audit.reason },

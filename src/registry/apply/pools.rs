@@ -56,6 +56,9 @@ impl Entry<'_> {
         if current < limits::SETTINGS_LEVEL && level >= limits::SETTINGS_LEVEL {
             self.upgrade_pool_timeouts();
         }
+        if current < limits::OBLIGATIONS_LEVEL && level >= limits::OBLIGATIONS_LEVEL {
+            self.upgrade_obligations();
+        }
         Ok(Outcome::FeatureLevelRaised { level })
     }
 
@@ -232,7 +235,9 @@ impl Entry<'_> {
     pub(super) fn remove_retired_worker(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the row").clone();
         assert_eq!(worker.state.kind(), StateKind::Retired, "{id}: only Retired rows are removed");
-        self.emit_worker_added_or_removed(&worker, None, TransitionDetail::default());
+
+        let because = if self.keeps_obligations() { self.keep_obligations_after_removal(id) } else { None };
+        self.emit_worker_added_or_removed(&worker, None, TransitionDetail { because, ..TransitionDetail::default() });
         self.state.remove_worker(id);
     }
 }

@@ -17,7 +17,8 @@ use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
 use crate::model::failure_policy::MissedThresholds;
-use crate::model::worker::{Cause, MoveOrigin, RetiredReason, StateKind, Step, Worker, WorkerState};
+use crate::model::inheritance::Heir;
+use crate::model::worker::{Cause, MoveOrigin, RetiredReason, StateKind, Step, TargetState, Worker, WorkerState};
 use crate::refusal::Refusal;
 use crate::scheduling::selector::{Labels, labels_to_arc};
 
@@ -34,8 +35,8 @@ pub(super) enum RegistrationKind {
     Existing,
     /// The worker belongs to this agent and was retired because it was lost or given up.
     Revived,
-    /// The worker belonged to another agent, and an operator has released it for takeover. It keeps its cordon, any
-    /// declaration that it is broken, its etag and the record of its last lease.
+    /// The worker belonged to another agent, and an operator has released it for takeover. It keeps its
+    /// obligations, its etag and the record of its last lease.
     Takeover,
 }
 
@@ -143,6 +144,8 @@ impl Entry<'_> {
                     worker.pending_move = None;
                     worker.reset_retries();
                     if registration == RegistrationKind::Takeover {
+                        // The release has overridden a retirement.
+                        worker.revoke_orders(|order| order.then == TargetState::Retired);
                         worker.registered = moment.stamp();
                         worker.last_used_at = moment.at;
                         worker.uses = 0;
@@ -202,13 +205,13 @@ impl Entry<'_> {
             retries: 0,
             closed: None,
             last_lease: None,
-            extensions: Default::default(),
         };
         self.state.add_worker(worker.clone());
         self.emit_worker_added_or_removed(&worker, Some(StateKind::BORN), detail);
 
         // The first run was created before the worker had an agent whose holders it could wait for.
         self.await_moved_resources(id);
+        self.inherit(id, &open.agent, &Heir::Name(id.clone()));
     }
 
     /// Updates a worker's labels and annotations to those that its agent reported.
@@ -242,7 +245,7 @@ impl Entry<'_> {
     fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, recheck: Option<Cause>) {
         let was_silent = self.state.change_worker(id, |worker| {
             worker.edit_rare_fields(|rare| rare.released = None);
-            worker.pending_move.take_if(|next| next.by == MoveOrigin::Agent);
+            worker.revoke_orders(|order| order.by == MoveOrigin::Agent);
             worker.session.replace(session).is_none()
         });
 

@@ -277,6 +277,7 @@ fn is_outcome_recorded(command: &Command) -> bool {
         | Command::Operate { .. } => true,
         Command::Bootstrap(_)
         | Command::OpenSession(_)
+        | Command::OpenSessionWithDetails(..)
         | Command::EndSession { .. }
         | Command::RenewLeases { .. }
         | Command::EndLease { .. }

@@ -8,46 +8,77 @@
 //!   row. A delayed open then registers its workers again, through Cleaning, and there is no older session or row that
 //!   it could harm.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::OpenSession;
+use crate::command::{OpenSession, SessionDetails};
 use crate::event::{EventKind, Note};
 use crate::id::{AccountId, SessionId, WorkerId};
 use crate::limits;
-use crate::model::agent::Agent;
+use crate::model::agent::{Agent, lacks_commands};
 use crate::model::worker::{StateKind, WorkerState};
 use crate::outcome::{Outcome, Registration, SessionOpened};
 use crate::refusal::Refusal;
+use crate::store::codec::append;
 use crate::store::row::encode;
 use crate::violation::Violations;
 
 use super::entry::Entry;
 
 impl Entry<'_> {
-    pub(super) fn open_session(&mut self, request: &OpenSession) -> Result<Outcome, Refusal> {
+    pub(super) fn open_session(&mut self, request: &OpenSession, details: &SessionDetails) -> Result<Outcome, Refusal> {
         validate_open_session(request)?;
+        if !details.is_empty() {
+            self.require_feature_level(limits::OBLIGATIONS_LEVEL)?;
+            validate_details(request, details)?;
+        }
+
         let account = self.state.accounts.get(&AccountId::of_agent(&request.agent));
         if account.is_some_and(|account| account.secret != request.key) {
             return Err(Refusal::AgentKeyMismatch { agent: request.agent.clone() });
         }
 
-        // The hash identifies a retry of the request that opened the current session.
-        let opening = *blake3::hash(&encode(request)).as_bytes().split_first_chunk().expect("a hash has 32 bytes").0;
+        let opening = request_hash(request, details);
+        let conflicts = self.resource_conflicts(&request.agent, details);
         let known = self.state.agents.get(&request.agent);
         if let Some(agent) = known {
             let same = agent.incarnation == request.incarnation && agent.opening == opening && agent.key == request.key;
             if let Some(session) = agent.session.filter(|_| same) {
                 self.first = Some(agent.opened.revision);
-                return Ok(self.repeated_open_session_outcome(request, session));
+                return Ok(self.repeated_open_session_outcome(request, session, &conflicts));
             }
             check_agent_identity(agent, request)?;
         }
 
+        // A worker whose resource is taken counts as omitted, so that it cannot stay in service with its old one.
+        let mut accepted = Cow::Borrowed(request);
+        let mut details = Cow::Borrowed(details);
+        if !conflicts.is_empty() {
+            accepted.to_mut().workers.retain(|presence| !conflicts.contains_key(&presence.worker));
+            details.to_mut().retain(|id, _| !conflicts.contains_key(id));
+        }
+
+        let (session, mut results) = self.replace_session(&accepted, &details, opening);
+        results.extend(conflicts.into_iter().map(|(id, refusal)| (id, Err(refusal))));
+        let results = request.workers.iter().filter_map(|presence| results.remove_entry(&presence.worker));
+        let workers = results.map(|(worker, result)| Registration { worker, result }).collect();
+        Ok(Outcome::SessionOpened(SessionOpened { session, revision: self.moment.revision, workers }))
+    }
+
+    /// Opens a validated session in place of the agent's previous one. Returns its ID and the result for each worker.
+    fn replace_session(
+        &mut self,
+        request: &OpenSession,
+        details: &SessionDetails,
+        opening: [u8; 16],
+    ) -> (SessionId, BTreeMap<WorkerId, Result<StateKind, Refusal>>) {
+        let known = self.state.agents.get(&request.agent);
         let awaited = self.state.workers_of(&request.agent).filter(|worker| self.state.awaits_agent(worker));
         let awaited: Vec<WorkerId> = awaited.map(|worker| worker.id.clone()).collect();
         let replaced = known.and_then(|agent| agent.session);
         let rebooted = known.is_some_and(|agent| agent.boot != request.boot);
-        self.hand_over_moved_resources(request);
+        let renamed = self.guess_renamed_workers(request);
+        self.hand_over_moved_resources(request, details);
 
         let session = SessionId(self.state.issue_fencing_token().0);
         if let Some(replaced) = replaced {
@@ -67,30 +98,48 @@ impl Entry<'_> {
             }
         }
 
+        if self.keeps_obligations() {
+            self.reassign_resources(request, details);
+        }
+
         // Attaching a free worker can grant it together with others, so the redefined ones must have left the pool by
         // then.
-        let mut order: Vec<_> = request.workers.iter().enumerate().collect();
-        order.sort_by_cached_key(|(_, presence)| !self.is_redefined(presence));
-        let mut registrations = BTreeMap::new();
-        for (position, presence) in order {
+        let mut order: Vec<_> = request.workers.iter().collect();
+        order.sort_by_cached_key(|presence| !self.is_redefined(presence));
+        let mut results = BTreeMap::new();
+        for presence in order {
             let result = self.attach_worker(request, presence, session, rebooted);
-            registrations.insert(position, Registration { worker: presence.worker.clone(), result });
+            if let Some(details) = details.get(&presence.worker).filter(|_| result.is_ok()) {
+                self.attach_resource(&presence.worker, &request.agent, details);
+            }
+            results.insert(presence.worker.clone(), result);
         }
-        let workers = registrations.into_values().collect();
+
+        // The former name keeps its obligations too, because the guess may be wrong.
+        for (id, former_name) in renamed.iter().filter(|(id, _)| results[id].is_ok()) {
+            let former = self.state.workers.get(former_name).expect("opening a session does not remove a worker");
+            self.impose_obligations(id, former.obligations());
+        }
 
         self.end_unreported_leases(&awaited);
         self.host_connected(&request.agent);
-        Ok(Outcome::SessionOpened(SessionOpened { session, revision: self.moment.revision, workers }))
+        (session, results)
     }
 
     /// Reconstructs the response to a repeated request to open a session.
-    fn repeated_open_session_outcome(&self, request: &OpenSession, session: SessionId) -> Outcome {
+    fn repeated_open_session_outcome(
+        &self,
+        request: &OpenSession,
+        session: SessionId,
+        conflicts: &BTreeMap<WorkerId, Refusal>,
+    ) -> Outcome {
         let revision =
             self.state.agents.get(&request.agent).map_or_else(Default::default, |agent| agent.opened.revision);
         let answer = |presence: &crate::command::WorkerPresence| {
             let worker = self.state.workers.get(&presence.worker);
             let result = match worker.filter(|worker| worker.session == Some(session)) {
                 Some(worker) => Ok(worker.state.kind()),
+                None if let Some(refusal) = conflicts.get(&presence.worker) => Err(refusal.clone()),
                 None => match self.classify_registration(request, presence) {
                     Err(refusal) => Err(refusal),
                     Ok(_) => Err(Refusal::SessionEnded { session, current: None }),
@@ -154,6 +203,38 @@ impl Entry<'_> {
             }
         }
     }
+}
+
+/// Returns the hash by which a retry of the request that opened a session is recognized.
+fn request_hash(request: &OpenSession, details: &SessionDetails) -> [u8; 16] {
+    let mut bytes = encode(request);
+    if !details.is_empty() {
+        append(details, &mut bytes);
+    }
+    *blake3::hash(&bytes).as_bytes().split_first_chunk().expect("a hash has 32 bytes").0
+}
+
+fn validate_details(request: &OpenSession, details: &SessionDetails) -> Result<(), Refusal> {
+    let mut violations = Violations::default();
+    let listed: BTreeSet<_> = request.workers.iter().map(|presence| &presence.worker).collect();
+    if details.keys().any(|id| !listed.contains(id)) {
+        violations.add("workers", "must include every worker that has details");
+    }
+    for pool in details.values().filter_map(|details| details.configured_pool.as_ref()) {
+        violations.check_name("workers.configured_pool", pool.as_str(), limits::NAME_BYTES_MAX);
+    }
+
+    let mut resources = BTreeSet::new();
+    for resource in details.values().filter_map(|details| details.resource.as_ref()) {
+        violations.check_name("workers.resource", resource, limits::ID_BYTES_MAX);
+        if !resources.insert(resource) {
+            violations.add("workers.resource", "must be distinct");
+        }
+    }
+    if !resources.is_empty() && !lacks_commands(&request.missing_capabilities) {
+        violations.add("workers.resource", "must be empty unless the workers are lease-only");
+    }
+    violations.into_result()
 }
 
 /// Validates the fields of a request to open a session.

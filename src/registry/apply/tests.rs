@@ -21,6 +21,7 @@ mod outages;
 mod quarantine;
 mod queue_limits;
 mod recovery;
+mod resources;
 mod retries;
 mod retry_windows;
 mod settings_changes;

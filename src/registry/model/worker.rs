@@ -14,6 +14,8 @@
 //! * Available is reached only by `Admit` from Ready, and Cleaning leads to Ready only by `Pass`.
 
 mod display;
+mod extensions;
+mod obligations;
 mod operation;
 mod rare;
 mod reason;
@@ -22,6 +24,7 @@ mod run;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use obligations::{Obligations, OrderKind};
 pub use operation::{AuditInfo, Drain, MoveOrigin, PendingMove, TargetState};
 pub use rare::RareFields;
 pub use reason::{Cause, MaintenanceReason, ReasonClass, RetiredReason};

@@ -82,6 +82,7 @@ codes! {
     TooManyHosts,
     HostsNotAdopted,
     PoolHasHosts,
+    ResourceInUse,
 }
 
 impl std::fmt::Display for RefusalCode {

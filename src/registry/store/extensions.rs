@@ -92,6 +92,8 @@ pub(crate) fn decode_field<T: DeserializeOwned>(value: &[u8], field: &mut T) -> 
 pub struct Extensions<T>(Option<Box<T>>);
 
 impl<T: ExtensionFields> Extensions<T> {
+    pub(crate) const EMPTY: Self = Self(None);
+
     /// Returns `true` if every field has its default value.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_none()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::id::{PoolId, WorkerId};
 use crate::model::handover::{FormerHolder, Handover};
+use crate::model::worker::Worker;
 use crate::time::LogTime;
 
 use super::state::State;
@@ -19,6 +20,18 @@ impl State {
         let epoch = self.awaited_holder(id).and_then(|holder| holder.epoch);
         let lease = worker.last_lease.as_ref().filter(|lease| Some(lease.epoch) == epoch);
         Some(Handover { deadline, lease: lease.map(|lease| (lease.job.clone(), lease.epoch)) })
+    }
+
+    /// Returns another worker whose running lease delays this worker's cleaning. That worker's labels or annotations
+    /// changed during the lease, so this one may now stand for the leased resource.
+    pub fn awaited_lease(&self, id: &WorkerId) -> Option<&Worker> {
+        self.moved_resources_deadline(id)?;
+        let agent = &self.workers.get(id)?.agent;
+        let holders = &self.moved_resources.get(agent)?.holders;
+
+        let is_awaited =
+            |worker: &&Worker| worker.lease().is_some_and(|lease| holders.contains_key(&Some(lease.epoch)));
+        self.workers_of(agent).find(is_awaited)
     }
 
     /// Returns the workers of a pool whose cleaning is waiting for former lease holders, each with the time at which

@@ -1,6 +1,6 @@
 //! The in-memory indexes, which are derived from the tables so that no command has to scan them.
 //!
-//! Apart from the list of each agent's workers, a worker's index entries follow from its [`WorkerIndexKeys`]. An update
+//! Apart from its agent and its details, a worker's index entries follow from its [`WorkerIndexKeys`]. An update
 //! compares the keys before and after a change. Worker deadlines are indexed separately, in `State::deadlines`.
 //!
 //! # Invariants
@@ -13,8 +13,9 @@ mod pool;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::id::{AccountId, AgentId, ClientId, PoolId, SessionId, WaiterId, WorkerId};
+use crate::id::{AccountId, AgentId, ClientId, PoolId, Revision, SessionId, WaiterId, WorkerId};
 use crate::model::failure_policy::{JobKey, JobKeyId};
+use crate::model::inheritance::Heir;
 use crate::model::worker::{StateKind, Worker};
 use crate::scheduling::affinity::TEAM_LABEL;
 use crate::scheduling::sharing::index::FairShareIndex;
@@ -58,6 +59,12 @@ pub(crate) struct Index {
     /// The suspended probes of all pools.
     pub(crate) suspended: BTreeSet<(PoolId, Arc<str>)>,
     pub(crate) hosts: HostIndex,
+    /// The worker that stands for each named resource.
+    pub(crate) resources: BTreeMap<Arc<str>, WorkerId>,
+    /// The workers whose agents' settings name another pool.
+    pub(crate) pool_changes: BTreeSet<WorkerId>,
+    /// The inheritances, in the order in which a full table drops them.
+    pub(crate) inheritances: BTreeSet<((bool, Revision), Heir)>,
     /// The number of leased workers in all pools.
     pub(crate) leases: u64,
 }
@@ -94,6 +101,19 @@ impl Index {
         }
     }
 
+    /// Indexes a worker by its resource and its configured pool.
+    pub(crate) fn add_worker_details(&mut self, worker: &Worker) {
+        self.resources.extend(worker.extensions().resource.clone().map(|resource| (resource, worker.id.clone())));
+        self.pool_changes.extend(worker.extensions().configured_pool.as_ref().map(|_| worker.id.clone()));
+    }
+
+    pub(crate) fn remove_worker_details(&mut self, worker: &Worker) {
+        if let Some(resource) = worker.resource() {
+            self.resources.remove(resource);
+        }
+        self.pool_changes.remove(&worker.id);
+    }
+
     /// Adds a worker to its agent's list.
     pub(crate) fn add_worker_to_agent(&mut self, agent: &AgentId, id: &WorkerId) {
         self.agent_workers.entry(agent.clone()).or_default().insert(id.clone());
@@ -115,6 +135,7 @@ impl Index {
     ) -> Result<(), String> {
         let mut admissions = Vec::new();
         let mut served: BTreeMap<AgentId, Vec<WorkerId>> = BTreeMap::new();
+        let mut extended = Vec::new();
         let mut all = all.peekable();
         while let Some(pool_id) = all.peek().map(|(id, _)| id.pool.clone()) {
             let pool =
@@ -133,6 +154,7 @@ impl Index {
                 if let Some(offer) = keys.offer {
                     free.entry(keys.class).or_default().push((offer, id.name.clone()));
                 }
+                extended.extend((!worker.extensions().is_empty()).then_some(worker));
                 served.entry(worker.agent.clone()).or_default().push(id.clone());
             }
 
@@ -146,6 +168,7 @@ impl Index {
             pool.best_free = heads.collect();
         }
 
+        extended.into_iter().for_each(|worker| self.add_worker_details(worker));
         self.admissions = admissions.into_iter().collect();
         self.agent_workers =
             served.into_iter().map(|(agent, workers)| (agent, workers.into_iter().collect())).collect();

@@ -117,6 +117,8 @@ impl StateLoader {
             load_table_row(&mut state.former_holders, parts.worker(), row)
         } else if is(Tag::MovedResources) {
             load_table_row(&mut state.moved_resources, parts.text().map(AgentId), row)
+        } else if is(Tag::Inheritance) {
+            load_table_row(&mut state.inheritances, parts.heir(), row)
         } else if is(Tag::RestoredAt) {
             load_table_row(&mut state.restored_at, Some(()), row)
         } else if is(Tag::NextAnnotations) {
@@ -267,6 +269,7 @@ impl State {
         }
 
         self.hosts.iter().for_each(|(id, host)| index.hosts.add(id, host));
+        index.inheritances = self.inheritances.iter().map(|(heir, row)| (row.eviction_rank(), heir.clone())).collect();
         index.client_ends = self.clients.iter().map(|(id, row)| (row.lives_until, id.clone())).collect();
         index.account_ends =
             self.accounts.iter().filter_map(|(id, account)| Some((account.expires_at?, id.clone()))).collect();

@@ -120,6 +120,8 @@ pub enum Table {
     HostStatus = 39,
     /// The time at which each pool's host controller was last recorded as running.
     ControllerSeen = 40,
+    /// The obligations of removed workers and of resources that no worker stands for, by their names.
+    Inheritance = 41,
 }
 
 /// The stored record of a return, which is the cleaning of a worker for reuse. It is written when the return ends, and

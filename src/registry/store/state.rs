@@ -14,6 +14,7 @@
 //!   a multi-worker waiter are reserved for it when its turn comes.
 
 mod accounts;
+mod inheritances;
 mod pools;
 mod requests;
 mod workers;
@@ -28,6 +29,7 @@ use crate::model::failure_policy::{FailedCheck, JobKey, JobKeyId, JobResults, Po
 use crate::model::group::{ClusterState, Mark};
 use crate::model::handover::{FormerHolder, MovedResources};
 use crate::model::host::{Fleet, Host, HostId, HostStatus};
+use crate::model::inheritance::{Heir, Inheritance};
 use crate::model::job::Visit;
 use crate::model::lineage::Lineage;
 use crate::model::pool::{Pool, PoolSpec};
@@ -56,7 +58,7 @@ macro_rules! each_table {
         each_table!($state, $method $arguments:
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts
             teams warm visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders
-            next_annotations hosts fleets moved_resources restored_at host_statuses controllers_seen)
+            next_annotations hosts fleets moved_resources restored_at host_statuses controllers_seen inheritances)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -99,6 +101,8 @@ pub struct State {
     /// whose deadline has passed stays until the worker's next lease ends.
     pub(crate) former_holders: Table<WorkerId, FormerHolder>,
     pub(crate) moved_resources: Table<AgentId, MovedResources>,
+    /// The obligations that wait for a worker to inherit them.
+    pub(crate) inheritances: Table<Heir, Inheritance>,
     /// The time at which the cluster was restored from a backup, if it was.
     pub(crate) restored_at: Table<(), LogTime>,
     /// The new annotations that an agent reported for a lease-only worker (one that runs no commands) while it was
@@ -184,6 +188,7 @@ impl Default for State {
             visits: Table::new(Tag::Visit),
             former_holders: Table::new(Tag::FormerHolder),
             moved_resources: Table::new(Tag::MovedResources),
+            inheritances: Table::new(Tag::Inheritance),
             restored_at: Table::new(Tag::RestoredAt),
             next_annotations: Table::new(Tag::NextAnnotations),
             since: Table::new(Tag::Since),

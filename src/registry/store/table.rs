@@ -23,6 +23,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::id::{AccountId, AgentId, ClientId, PoolId, RequestId, Revision, WaiterId, WorkerId};
 use crate::model::failure_policy::JobKeyId;
+use crate::model::inheritance::Heir;
 use crate::store::changes::Changes;
 use crate::store::row::{RowKeyWriter, Table as Tag};
 use crate::store::slots::{Slot, Slots};
@@ -336,6 +337,15 @@ impl RowKey for ClientId {
     }
 }
 
+impl RowKey for Heir {
+    fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
+        match self {
+            Self::Name(worker) => key.number(0).worker(worker),
+            Self::Resource(resource) => key.number(1).text(resource),
+        }
+    }
+}
+
 impl RowKey for RequestId {
     fn write<'a>(&self, key: RowKeyWriter<'a>) -> RowKeyWriter<'a> {
         match self {
@@ -349,6 +359,14 @@ impl RowKey for RequestId {
 pub(crate) struct RowKeyReader<'a>(pub(crate) &'a [u8]);
 
 impl RowKeyReader<'_> {
+    pub(crate) fn heir(&mut self) -> Option<Heir> {
+        match self.number()? {
+            0 => self.worker().map(Heir::Name),
+            1 => self.text().map(Heir::Resource),
+            _ => None,
+        }
+    }
+
     pub(crate) fn text(&mut self) -> Option<Arc<str>> {
         let end = self.0.iter().position(|byte| *byte == 0)?;
         let text = std::str::from_utf8(&self.0[..end]).ok()?.into();

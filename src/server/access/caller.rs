@@ -473,7 +473,9 @@ impl Caller {
             Command::BeginReturn { worker, epoch, secret, .. } | Command::DescribeJob { worker, epoch, secret, .. } => {
                 self.authorize_lease_holder(state, now, worker, *epoch, secret)
             }
-            Command::OpenSession(open) => self.authorize_agent(state, now, &open.agent),
+            Command::OpenSession(open) | Command::OpenSessionWithDetails(open, _) => {
+                self.authorize_agent(state, now, &open.agent)
+            }
             Command::CompleteCleaning { session, .. } => match state.session(*session) {
                 Some(agent) => self.authorize_agent(state, now, agent),
                 // The session is unknown, so the registry will refuse the command.

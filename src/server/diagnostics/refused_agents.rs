@@ -57,7 +57,7 @@ struct RefusedSessionAttempt {
 }
 
 /// The action that an operator can take so that the cluster accepts a refused worker.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Remedy {
     Release,
     RetireAndRelease,
@@ -66,6 +66,8 @@ enum Remedy {
     CreatePool,
     ReduceLabels,
     EmptyStateDirectory,
+    /// The refused worker's resource belongs to this worker.
+    FreeResource(WorkerId),
 }
 
 impl RefusedAgents {
@@ -73,7 +75,7 @@ impl RefusedAgents {
     pub fn observe(&self, entry: &AppliedEntry) {
         let (Some(frame), Some(executed)) = (&entry.frame, &entry.executed) else { return };
         for (request, result) in frame.requests.iter().zip(&executed.results) {
-            if let Command::OpenSession(open) = &request.command {
+            if let Command::OpenSession(open) | Command::OpenSessionWithDetails(open, _) = &request.command {
                 self.record(open, result, entry.log_time);
             }
         }
@@ -153,6 +155,7 @@ impl Remedy {
         match refusal {
             Refusal::AgentDuplicated { agent } => state.agent(agent)?.session.map(|_| Self::EmptyStateDirectory),
             Refusal::PoolNotFound { .. } => state.pool(&id.pool).is_none().then_some(Self::CreatePool),
+            Refusal::ResourceInUse { owner, .. } => Some(Self::FreeResource(owner.clone())),
             Refusal::TooManyClasses { .. } => Some(Self::ReduceLabels),
             Refusal::AlreadyRegistered { .. } => {
                 let worker = state.worker(id).filter(|worker| worker.released().is_none())?;
@@ -182,6 +185,13 @@ impl Remedy {
             }
             Self::RenameTaken => format!("uses the names of a running agent ({names}): {RENAME}"),
             Self::RenameReserved => format!("uses names that cannot be released ({names}): {RENAME}"),
+            Self::FreeResource(owner) if owner.pool == *pool => format!(
+                "names the resource of {owner} for {names}, which joins once {owner} has neither a running agent nor \
+                 a lease"
+            ),
+            Self::FreeResource(owner) => {
+                format!("names the resource of {owner} for {names}, which joins once {owner} is retired")
+            }
             Self::CreatePool => format!("needs a pool that does not exist; run `remuda pool create {pool}`"),
             Self::ReduceLabels => {
                 "would exceed the pool's limit on distinct label sets: use another pool, or move unique labels to \

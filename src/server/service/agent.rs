@@ -5,17 +5,18 @@
 
 mod reports;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_registry::command::{OpenSession, WorkerPresence};
-use remuda_registry::limits::DEPARTURES_LEVEL;
+use remuda_registry::limits::{DEPARTURES_LEVEL, OBLIGATIONS_LEVEL};
 use remuda_registry::worker::{Verdict, WorkerState};
 use remuda_registry::{AgentId, Command, Outcome, Request as Proposal, Revision, SessionId};
 use remuda_wire::convert::agent::{
     Heartbeat, cleaning_report_from_proto, heartbeat_from_proto, open_session_from_proto, parse_agent_id,
-    registration_to_proto,
+    registration_to_proto, session_details_from_proto,
 };
 use remuda_wire::convert::event::format_verdict;
 use remuda_wire::convert::{Violations, duration};
@@ -53,7 +54,13 @@ impl AgentService {
         deadline: Instant,
     ) -> Result<v1::OpenSessionResponse, Failure> {
         let mut open = open_session_from_proto(&request)?;
+        let mut details = session_details_from_proto(&request)?;
         let others = self.remove_unauthorized_workers(&mut open);
+
+        // A pending change of pool only produces a warning, so it must not keep an agent out during an upgrade.
+        let has_resources = self.replica.node.read(|state| state.feature_level()) >= OBLIGATIONS_LEVEL;
+        let authorized: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
+        details.retain(|id, details| authorized.contains(id) && (has_resources || details.resource.is_some()));
 
         // Allow a session without new workers even if disk space is low. It does not grow the state, and returns cannot
         // proceed without it.
@@ -62,7 +69,11 @@ impl AgentService {
             self.replica.check_disk()?;
         }
 
-        let command = Command::OpenSession(Box::new(open));
+        let command = if details.is_empty() {
+            Command::OpenSession(Box::new(open))
+        } else {
+            Command::OpenSessionWithDetails(Box::new(open), details)
+        };
         self.replica.check_level(&command)?;
         let done = self.replica.propose(Proposal::unmarked(command), deadline).await?;
         let Outcome::SessionOpened(opened) = &done.outcome else { return Err(Failure::unexpected(&done.outcome)) };
@@ -76,6 +87,7 @@ impl AgentService {
             heartbeat_interval: Some(duration(self.replica.liveness.interval())),
             workers: opened.workers.iter().map(registration_to_proto).chain(others).collect(),
             departures: self.replica.node.read(|state| state.feature_level()) >= DEPARTURES_LEVEL,
+            resources: self.replica.node.read(|state| state.feature_level()) >= OBLIGATIONS_LEVEL,
         })
     }
 

@@ -44,6 +44,7 @@ pub(super) async fn list_operator_problems(
         let is_visible = |pool: &PoolId| caller.covers(state, pool);
         let mut needs = replica.refused_agents.needs(state, now, is_visible);
         needs.extend(replica.unreachable_agents.needs(state, now, is_visible));
+        needs.extend(state.agent_settings_needs(&is_visible).iter().map(|need| need_to_proto(state, need)));
         needs
     });
     // Lock the state separately for each pool, so that entries can be applied in between.

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use remuda_registry::agent::Agent;
-use remuda_registry::command::{JobPresence, OpenSession, RunProgress, WorkerPresence};
-use remuda_registry::limits::UNREAD_RESULTS_MAX;
+use remuda_registry::command::{JobPresence, OpenSession, RunProgress, SessionDetails, WorkerDetails, WorkerPresence};
+use remuda_registry::limits::{ID_BYTES_MAX, UNREAD_RESULTS_MAX};
 use remuda_registry::outcome::Registration;
 use remuda_registry::warm::cache_name;
 use remuda_registry::worker::{RunStage, Worker, WorkerState};
@@ -86,6 +86,27 @@ pub fn open_session_from_proto(request: &v1::OpenSessionRequest) -> Result<OpenS
         workers,
     });
     found.finish(made)
+}
+
+/// Validates and converts the details of an `OpenSession` request's workers, leaving out the workers that have none.
+///
+/// # Errors
+/// Returns a violation for every invalid field.
+pub fn session_details_from_proto(request: &v1::OpenSessionRequest) -> Result<SessionDetails, Violations> {
+    let mut found = Violations::default();
+    let mut details = SessionDetails::new();
+    for (at, worker) in request.workers.iter().take(limits::SESSION_WORKERS_MAX).enumerate() {
+        let resource = Some(&worker.resource).filter(|resource| !resource.is_empty());
+        let resource = resource.map(|name| found.text(&format!("workers[{at}].resource"), name, ID_BYTES_MAX));
+        let pool = Some(&worker.configured_pool).filter(|pool| !pool.is_empty());
+        let pool = pool.and_then(|pool| found.take(format_args!("workers[{at}].configured_pool"), name::pool(pool)));
+
+        if resource.is_some() || pool.is_some() {
+            let id = found.take(format_args!("workers[{at}].name"), name::worker(&worker.name));
+            details.extend(id.map(|id| (id, WorkerDetails { resource, configured_pool: pool })));
+        }
+    }
+    found.finish(Some(details))
 }
 
 fn execution_endpoint_from_proto(violations: &mut Violations, request: &v1::OpenSessionRequest) -> Arc<str> {
@@ -248,15 +269,16 @@ fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: Log
     match &worker.state {
         WorkerState::Cleaning(cleaning) => {
             let last = worker.last_lease.as_ref().filter(|last| Some(last.epoch) == cleaning.epoch);
+            let job = worker.uncleaned_job().or(last.map(|last| (last.epoch, &last.job)));
             made.run = Some(v1::RunAssignment {
                 run: cleaning.run.0,
                 attempt: cleaning.attempt,
                 cause: upper_snake_case(&cleaning.cause.to_string()),
                 begin_after: Some(duration(cleaning.not_before.since(now))),
                 plan: frozen.map(|frozen| cleaning_plan_to_proto(frozen, cleaning)),
-                epoch: cleaning.epoch.map_or(0, |epoch| epoch.0),
+                epoch: job.map_or(0, |(epoch, _)| epoch.0),
                 phase: run_stage_code(cleaning.stage),
-                job_id: last.map(|last| last.job.to_string()).unwrap_or_default(),
+                job_id: job.map(|(_, job)| job.to_string()).unwrap_or_default(),
                 stop_only: cleaning.stop_only.is_some(),
             });
         }

@@ -1,7 +1,7 @@
 //! Converts committed log commands and their results to protobuf, for clients that read the log. No secrets are
 //! exposed, because commands hold only their SHA-256 hashes.
 
-use remuda_registry::command::{AcquireWorker, OpenSession, Operation, RunProgress};
+use remuda_registry::command::{AcquireWorker, OpenSession, Operation, RunProgress, SessionDetails};
 use remuda_registry::job::LiveJob;
 use remuda_registry::lease::Renewal;
 use remuda_registry::outcome::{Grant, PriorState, Registration};
@@ -67,7 +67,8 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
         Command::DeletePool { pool, etag, actor } => {
             v1::LogCommand { actor: actor.to_string(), ..log_command_for_pool(pool, *etag) }
         }
-        Command::OpenSession(open) => open_session_to_proto(open),
+        Command::OpenSession(open) => open_session_to_proto(open, &SessionDetails::new()),
+        Command::OpenSessionWithDetails(open, details) => open_session_to_proto(open, details),
         Command::EndSession { session } => v1::LogCommand { session: session.0, ..none() },
         Command::AcquireWorker(acquire) => acquire_to_proto(acquire, 1),
         Command::AcquireWorkers { acquire, count } => acquire_to_proto(acquire, *count),
@@ -228,12 +229,18 @@ fn acquire_to_proto(acquire: &AcquireWorker, count: u32) -> v1::LogCommand {
     }
 }
 
-fn open_session_to_proto(open: &OpenSession) -> v1::LogCommand {
+fn open_session_to_proto(open: &OpenSession, details: &SessionDetails) -> v1::LogCommand {
     let texts = |texts: &[std::sync::Arc<str>]| texts.iter().map(ToString::to_string).collect();
     let worker = |presence: &remuda_registry::command::WorkerPresence| v1::SessionWorker {
         name: name::worker_name(&presence.worker),
         labels: labels_to_proto(&presence.labels),
         annotations: labels_to_proto(&presence.annotations),
+        resource: details.get(&presence.worker).and_then(|it| it.resource.as_deref()).unwrap_or_default().to_owned(),
+        configured_pool: details
+            .get(&presence.worker)
+            .and_then(|it| it.configured_pool.as_ref())
+            .map(name::pool_name)
+            .unwrap_or_default(),
         epoch: presence.epoch.map_or(0, |epoch| epoch.0),
         job: match presence.job {
             remuda_registry::command::JobPresence::Alive => v1::session_worker::Job::Alive,

@@ -21,7 +21,11 @@ fn describe_wanted_workers((name, selector): &WaitKey, count: u64) -> String {
 /// cluster's replicated clock to wall-clock time.
 pub fn need_to_proto(state: &State, need: &Need) -> v1::Need {
     let harm = u32::try_from(need.harm()).unwrap_or(u32::MAX);
-    let until = if let Detail::Until(at) = need.detail { timestamp(state.wall_ms(at)) } else { None };
+    let (until, leased_worker) = match &need.detail {
+        Detail::Until(at) => (timestamp(state.wall_ms(*at)), String::new()),
+        Detail::UntilLeaseEnds(worker, at) => (timestamp(state.wall_ms(*at)), name::worker_name(worker)),
+        _ => (None, String::new()),
+    };
     let detail = match &need.detail {
         Detail::Nothing => String::new(),
         Detail::Wanted(key, count) => describe_wanted_workers(key, *count),
@@ -29,7 +33,9 @@ pub fn need_to_proto(state: &State, need: &Need) -> v1::Need {
             let (reason, subject) = maintenance_reason_to_proto(reason);
             if subject.is_empty() { reason } else { format!("{reason} {subject}") }
         }
-        Detail::Until(_) => until.map(|at| format!("until {}", Timestamp { nanos: 0, ..at })).unwrap_or_default(),
+        Detail::Until(_) | Detail::UntilLeaseEnds(..) => {
+            until.map(|at| format!("until {}", Timestamp { nanos: 0, ..at })).unwrap_or_default()
+        }
         Detail::Text(text) => text.to_string(),
         Detail::Ordered(audit) => state_reasons::with(&audit.actor, &audit.reason),
     };
@@ -44,6 +50,7 @@ pub fn need_to_proto(state: &State, need: &Need) -> v1::Need {
         count: u32::try_from(need.count).unwrap_or(u32::MAX),
         since: need.since.and_then(|since| timestamp(state.wall_ms(since))),
         until,
+        leased_worker,
     }
 }
 
@@ -82,6 +89,7 @@ mod tests {
             count: 1,
             since: timestamp(7_000),
             until: None,
+            leased_worker: String::new(),
         };
         assert_eq!(need_to_proto(&State::new(), &need), expected);
     }

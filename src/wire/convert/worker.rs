@@ -142,6 +142,8 @@ pub fn worker_to_proto(worker: &Worker, context: WorkerContext) -> v1::Worker {
         suspected: worker.suspected(),
         recovering: worker.missed_thresholds().measures().map(|measure| measure.name().replace(' ', "_")).collect(),
         handover: None,
+        resource: worker.resource().unwrap_or_default().to_owned(),
+        uncleaned_job_id: worker.uncleaned_job().map(|(_, job)| job.to_string()).unwrap_or_default(),
     }
 }
 
@@ -152,7 +154,8 @@ pub fn handover_to_proto(state: &State, worker: &Worker) -> Option<v1::Handover>
     let handover = state.handover(&worker.id).filter(|_| worker.lease().is_none())?;
     let (job_id, epoch) = handover.lease.map(|(job, epoch)| (job.to_string(), epoch.0)).unwrap_or_default();
     let deadline = timestamp(state.wall_ms(handover.deadline));
-    Some(v1::Handover { deadline_ms: handover.deadline.0, deadline, job_id, epoch })
+    let leased_worker = state.awaited_lease(&worker.id).map(|it| name::worker_name(&it.id)).unwrap_or_default();
+    Some(v1::Handover { deadline_ms: handover.deadline.0, deadline, job_id, epoch, leased_worker })
 }
 
 /// Returns the API code for the stage that a cleaning run has reached.

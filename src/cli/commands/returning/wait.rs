@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use remuda_client::{Client, Error, Outcome, WorkerId, WorkerReturnError};
-use remuda_wire::v1::{GetReturnResponse, GetWorkerRequest, Handover, ReturnWorkerResponse, r#return};
+use remuda_wire::v1::{
+    Declaration, GetReturnResponse, GetWorkerRequest, Handover, Return, ReturnWorkerResponse, r#return,
+};
 use tonic::Code;
 
 use crate::error::Failure;
@@ -48,8 +50,14 @@ impl BegunReturn {
         self.print_name(format)
     }
 
-    /// Waits until the worker has been cleaned and checked, and prints the result.
-    pub(super) async fn wait_and_report(self, client: &Client, format: Format) -> Result<(), Failure> {
+    /// Waits until the worker has been cleaned and checked, and prints the result. `may_declare` says that the return
+    /// may have declared the worker broken or not reusable.
+    pub(super) async fn wait_and_report(
+        self,
+        client: &Client,
+        format: Format,
+        may_declare: bool,
+    ) -> Result<(), Failure> {
         let mut delay = self.announce_handover(client).await;
         if delay > MAX_HANDOVER_WAIT && self.holder == Holder::LocalCommand {
             // The calls below report the result or the error.
@@ -76,7 +84,10 @@ impl BegunReturn {
         };
 
         let took = format_seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
-        let sentence = format!("{} is {} ({took}).", short_name(&ret.worker), tables::describe_return_result(&ret));
+        let mut sentence = format!("{} is {} ({took}).", short_name(&ret.worker), tables::describe_return_result(&ret));
+        if may_declare && let Some(declared) = self.fetch_later_declaration(client, &ret).await {
+            sentence = format!("{} is declared {declared}, and gets no further job.", short_name(&ret.worker));
+        }
         output::print_confirmation(format, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
     }
 
@@ -112,6 +123,20 @@ impl BegunReturn {
         // If this return has ended, the handover belongs to a later one.
         let ret = client.wait_return(&self.name, Duration::ZERO).await.ok()?;
         (ret.result() == r#return::Result::Unspecified).then_some((waiting, left))
+    }
+
+    /// Returns what the worker was declared to be after the return `ret` had found it clean, if anything.
+    async fn fetch_later_declaration(&self, client: &Client, ret: &Return) -> Option<&'static str> {
+        if ret.result() != r#return::Result::Accepted {
+            return None;
+        }
+
+        let response = client.request(GetWorkerRequest { name: self.worker.to_string(), read: None }).await.ok()?;
+        match response.worker?.declared() {
+            Declaration::Broken => Some("broken"),
+            Declaration::DoNotReuse => Some("not reusable"),
+            Declaration::Unspecified => None,
+        }
     }
 
     fn print_name(self, format: Format) -> Result<(), Failure> {

@@ -7,7 +7,7 @@
 //! * All workers of a host are cordoned before waiting for any of them, so that no job moves to a worker that is about
 //!   to be drained too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use remuda_client::{Client, Error};
@@ -27,7 +27,7 @@ use crate::output::{self, Format, NamedMessage};
 /// The interval at which draining workers are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of jobs or hosts listed in one message.
-const MAX_LISTED_NAMES: usize = 8;
+pub(super) const MAX_LISTED_NAMES: usize = 8;
 
 /// An operator action on a worker, such as a drain. A nonzero `epoch` restricts the action to the lease with that
 /// fencing token.
@@ -146,12 +146,29 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
         return apply_action(context, &args.operation, wanted).await;
     }
     let client = context.client()?;
-    if let (responses, Some(failure)) = send_action_to_workers(&client, &args.operation, wanted).await? {
+    let (responses, failure) = send_action_to_workers(&client, &args.operation, wanted).await?;
+    if let Some(failure) = failure {
         print_responses(context.output, &args.operation, responses)?;
         return Err(failure);
     }
+
+    let drained: BTreeSet<_> = responses.into_iter().map(|response| response.worker.name).collect();
     let workers = wait_until_workers_free(&client, &args.operation).await?;
-    print_workers(context.output, workers)
+    let is_dirty = |worker: &&Worker| !worker.uncleaned_job_id.is_empty() && drained.contains(&worker.name);
+    let describe = |worker: &Worker| format!("{} (job {})", short_name(&worker.name), worker.uncleaned_job_id);
+    let dirty = formatting::join_names_with_limit(workers.iter().filter(is_dirty).map(describe), MAX_LISTED_NAMES);
+    print_workers(context.output, workers)?;
+    if dirty.is_empty() {
+        return Ok(());
+    }
+
+    // Any other worker is still cleaned before its next lease.
+    let message = format!("these workers have not passed a cleaning since their last job: {dirty}");
+    if matches!(args.then, AfterDrainArg::Retired) {
+        return Err(Failure::Unhealthy(message));
+    }
+    streams::print_note(format_args!("warning: {message}"));
+    Ok(())
 }
 
 /// Applies an action to each selected worker. Returns the responses and the first failure, and prints any later
@@ -166,7 +183,12 @@ async fn send_action_to_workers(
     let mut first = None;
     for worker in workers.values() {
         match action.send(client, worker, args).await {
-            Ok(answer) => responses.push(answer),
+            Ok(answer) => {
+                if matches!(action, WorkerAction::Resume) {
+                    report_revocation(worker);
+                }
+                responses.push(answer);
+            }
             // The cluster is unreachable, so stop instead of timing out again for every remaining worker.
             Err(error) if !error.is_from_cluster() => return Ok((responses, Some(error.into()))),
             Err(error) if first.is_none() => first = Some(error.into()),
@@ -174,6 +196,18 @@ async fn send_action_to_workers(
         }
     }
     Ok((responses, first))
+}
+
+/// Tells the user if resuming a worker that they did not name has revoked a declaration or a hold, or cancelled a
+/// pending action. `worker` is its record from before the resume.
+fn report_revocation(worker: &Worker) {
+    let revoked = match (&worker.maintenance, &worker.cordon) {
+        (Some(maintenance), _) if ["DECLARED_BROKEN", "HELD"].contains(&&*maintenance.reason) => &maintenance.reason,
+        (None, Some(cordon)) if !cordon.then.is_empty() => &format!("the pending move to {}", cordon.then),
+        _ => return,
+    };
+    let name = short_name(&worker.name);
+    streams::print_note(format_args!("warning: revoked {revoked} for {name}; `--free` leaves such workers alone"));
 }
 
 /// Returns the workers to apply the action to, keyed by their full names. For workers that the user named explicitly,
@@ -208,7 +242,7 @@ async fn resolve_target_workers(
     Ok(targets)
 }
 
-async fn list_selected_workers(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
+pub(super) async fn list_selected_workers(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
     let selector = names::build_selector(args.host.as_deref(), args.selector.as_deref().unwrap_or_default())?;
     let is_whole_pool = args.pool.is_some() && args.host.is_none() && args.selector.is_none();
     if selector.trim().is_empty() && !is_whole_pool {
@@ -219,7 +253,7 @@ async fn list_selected_workers(client: &Client, args: &WorkerOperationArgs) -> R
     Ok(client.list(ListWorkersRequest { parent, selector, page_size: 1000, ..Default::default() }).await?.workers)
 }
 
-async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure {
+pub(super) async fn no_match_error(client: &Client, args: &WorkerOperationArgs) -> Failure {
     let Some(host) = args.host.as_ref().filter(|_| args.selector.is_none() && args.pool.is_none()) else {
         return Failure::NotFound("no worker matches; run `remuda worker list` to see their labels".to_owned());
     };
@@ -264,7 +298,7 @@ fn print_responses(
     print_workers(format, responses.into_iter().map(|answer| answer.worker).collect())
 }
 
-fn print_workers(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
+pub(super) fn print_workers(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
     if !output::is_interactive(format) {
         return output::print(format, &ListWorkersResponse { workers, ..Default::default() });
     }
@@ -289,6 +323,9 @@ fn describe_status(worker: &Worker) -> String {
         (State::Available | State::Ready, _) => "is offered again".to_owned(),
         (State::Maintenance, Some(_)) => "is in Maintenance, and cordoned".to_owned(),
         (State::Maintenance, None) => "is in Maintenance".to_owned(),
+        (State::Retired, _) if !worker.uncleaned_job_id.is_empty() => {
+            format!("is retired, and has not passed a cleaning since job {}", worker.uncleaned_job_id)
+        }
         (state, _) => format!("is {}", formatting::format_worker_state(state).to_lowercase()),
     };
     remuda_daemon::escape::line(&format!("{} {describe_status}.", short_name(&worker.name))).into_owned()

@@ -1,22 +1,22 @@
 //! Keeps an external resource, such as a database, from being cleaned or leased again while it is in use, even if its
 //! agent renames or redefines the worker that represents it.
 //!
-//! The registry does not know which resource a worker stands for, because the pool's hooks may derive that from the
-//! worker's name, labels or annotations. It therefore assumes that the resource of any omitted or changed worker may
-//! have moved to any new or changed worker of the same agent, in this session or a later one.
+//! Unless a worker names its resource, the registry does not know which one it stands for, because the pool's hooks may
+//! derive that from the worker's name, labels or annotations. It therefore assumes that the resource of any omitted or
+//! changed worker may have moved to any new or changed worker of the same agent, in this session or a later one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::apply::entry::Entry;
 use crate::apply::leases::LeaseEndDetails;
 use crate::apply::registration::RegistrationKind;
-use crate::command::{OpenSession, WorkerPresence};
+use crate::command::{OpenSession, SessionDetails, WorkerPresence};
 use crate::id::{AgentId, Token, WorkerId};
 use crate::limits;
 use crate::model::agent::{Agent, lacks_commands};
 use crate::model::handover::{FormerHolder, MovedResources};
 use crate::model::job::HOST_LABEL;
-use crate::model::worker::{AuditInfo, Cause, Worker};
+use crate::model::worker::{AuditInfo, Cause, Worker, WorkerState};
 use crate::time::LogTime;
 
 /// The workers that a session lists, by ID.
@@ -26,7 +26,7 @@ impl Entry<'_> {
     /// Protects leased external resources, such as databases, when an agent reconnects with a different list of
     /// workers. A new or changed worker may represent a resource that is still leased through one of the old workers,
     /// so its cleaning is delayed. Call this while the state still describes the agent's previous session.
-    pub(in crate::apply) fn hand_over_moved_resources(&mut self, open: &OpenSession) {
+    pub(in crate::apply) fn hand_over_moved_resources(&mut self, open: &OpenSession, details: &SessionDetails) {
         if !self.has_feature_level(limits::SCHEDULERS_LEVEL) {
             return self.hand_over_identical_annotations(open);
         }
@@ -38,8 +38,16 @@ impl Entry<'_> {
         moved.forget_stopped_holders(self.now());
         moved.successors.retain(|id| self.state.workers.get(id).is_some_and(|worker| worker.agent == open.agent));
 
+        let named_resource = |id| details.get(id).and_then(|details| details.resource.as_deref());
+        let mut has_unnamed_holder = !moved.successors.is_empty();
         for worker in self.state.workers_of(&open.agent) {
-            if listed.get(&worker.id).is_none_or(|presence| self.gives_up_resource(worker, presence)) {
+            has_unnamed_holder |= worker.resource().is_none() && self.has_holder_of_unnamed_resource(worker);
+
+            let is_given_up = match worker.resource() {
+                Some(resource) => named_resource(&worker.id) != Some(resource),
+                None => listed.get(&worker.id).is_none_or(|presence| self.gives_up_resource(worker, presence)),
+            };
+            if is_given_up {
                 self.holders_of(worker).for_each(|holder| moved.add_holder(holder));
             }
         }
@@ -47,9 +55,20 @@ impl Entry<'_> {
         let was_lease_only = self.state.agents.get(&open.agent).is_some_and(Agent::is_lease_only);
         let has_resources = was_lease_only || lacks_commands(&open.missing_capabilities);
         for presence in &open.workers {
-            if self.may_take_over_resource(open, presence, &moved.omitted) {
-                moved.successors.insert(presence.worker.clone());
-                if has_resources && let Some(holder) = self.holder_from_before_restore(&presence.worker) {
+            let id = &presence.worker;
+            let unknown_holder = || self.holder_from_before_restore(id).filter(|_| has_resources);
+            let is_successor = match named_resource(id) {
+                None => self.may_take_over_resource(open, presence, &moved.omitted),
+                // A named resource needs a guess only if it may have been leased without its name.
+                Some(resource) => {
+                    self.takes_named_resource(open, presence, resource, &moved.omitted)
+                        && (has_unnamed_holder || unknown_holder().is_some_and(|it| it.stops_by > self.now()))
+                }
+            };
+
+            if is_successor {
+                moved.successors.insert(id.clone());
+                if let Some(holder) = unknown_holder() {
                     moved.add_holder(holder);
                 }
             }
@@ -104,6 +123,55 @@ impl Entry<'_> {
             || omitted.contains(&presence.worker)
             || self.is_redefined(presence)
             || was_lease_only != lacks_commands(&open.missing_capabilities)
+    }
+
+    /// Returns `true` if a reported worker names a resource that it may not have stood for in the previous session.
+    fn takes_named_resource(
+        &self,
+        open: &OpenSession,
+        presence: &WorkerPresence,
+        resource: &str,
+        omitted: &BTreeSet<WorkerId>,
+    ) -> bool {
+        match (
+            self.state.workers.get(&presence.worker).and_then(Worker::resource),
+            self.classify_registration(open, presence),
+        ) {
+            (Some(before), Ok(RegistrationKind::Existing)) => before != resource || omitted.contains(&presence.worker),
+            _ => self.may_take_over_resource(open, presence, omitted),
+        }
+    }
+
+    /// Returns `true` if a worker that names no resource has a holder whose resource is unknown.
+    fn has_holder_of_unnamed_resource(&self, worker: &Worker) -> bool {
+        worker.lease().is_some()
+            || (worker.extensions().former_resource.is_none() && self.state.awaited_holder(&worker.id).is_some())
+    }
+
+    /// Guesses which workers of a session are lease-only workers under a new name, by their identical annotations.
+    /// Returns each with its former name. Call this while the state still describes the agent's previous session.
+    pub(in crate::apply) fn guess_renamed_workers(&self, open: &OpenSession) -> Vec<(WorkerId, WorkerId)> {
+        if !self.keeps_obligations() || !lacks_commands(&open.missing_capabilities) {
+            return Vec::new();
+        }
+
+        let moved = self.state.moved_resources.get(&open.agent);
+        let was_omitted = |id: &WorkerId| moved.is_some_and(|moved| moved.omitted.contains(id));
+        let listed: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
+        let is_candidate = |worker: &&Worker| {
+            let has_ended = matches!(worker.state, WorkerState::Retired { reason, .. } if !reason.allows_return());
+            let is_newly_omitted = !listed.contains(&worker.id) && !was_omitted(&worker.id);
+            is_newly_omitted && !has_ended && worker.resource().is_none() && !worker.annotations.is_empty()
+        };
+
+        let mut former_names = BTreeMap::<_, VecDeque<_>>::new();
+        for worker in self.state.workers_of(&open.agent).filter(is_candidate) {
+            former_names.entry(&*worker.annotations).or_default().push_back(worker.id.clone());
+        }
+
+        let is_new = |it: &&WorkerPresence| self.state.workers.get(&it.worker).is_none() || was_omitted(&it.worker);
+        let new = open.workers.iter().filter(is_new);
+        new.filter_map(|it| Some((it.worker.clone(), former_names.get_mut(&it.annotations)?.pop_front()?))).collect()
     }
 
     /// Returns the lease holders that may be using the worker: a former one that has not stopped yet, and the current

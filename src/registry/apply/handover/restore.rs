@@ -43,6 +43,14 @@ impl Entry<'_> {
             self.state.former_holders.put(id, FormerHolder { stops_by: holder.stops_by + shift, ..holder });
         }
 
+        let awaited = self.state.inheritances.iter().filter(|(_, inheritance)| inheritance.holder.is_some());
+        let heirs: Vec<_> = awaited.map(|(heir, _)| heir.clone()).collect();
+        for heir in heirs {
+            self.state.change_inheritance(heir, |inheritance| {
+                inheritance.holder = inheritance.holder.map(|it| FormerHolder { stops_by: it.stops_by + shift, ..it });
+            });
+        }
+
         let agents: Vec<_> = self.state.moved_resources.iter().map(|(agent, _)| agent.clone()).collect();
         for agent in &agents {
             let moved = self.state.moved_resources.edit(agent).expect("the key was just listed from this table");

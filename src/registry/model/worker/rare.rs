@@ -4,10 +4,12 @@
 //!
 //! * The box exists only while some field differs from its default.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
+use super::extensions::WorkerExtensions;
 use super::{AuditInfo, Worker};
 use crate::model::failure_policy::FailureRecord;
+use crate::store::extensions::Extensions;
 
 /// The fields of a worker that are rarely set.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -18,6 +20,19 @@ pub struct RareFields {
     pub failures: FailureRecord,
     /// Whether another worker found leftovers that this worker's job may have created. A clean receipt clears it.
     pub suspected: bool,
+    /// The fields that were added after release 0.4.0. They are stored at the end of the worker's row.
+    #[serde(skip)]
+    pub extensions: Extensions<WorkerExtensions>,
+}
+
+/// Serializes a worker's rarely set fields as if their box did not also hold the extensions.
+pub(super) fn serialize_released_fields<S: Serializer>(
+    rare: &Option<Box<RareFields>>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let is_set =
+        |rare: &&RareFields| rare.released.is_some() || rare.suspected || rare.failures != FailureRecord::default();
+    rare.as_deref().filter(is_set).serialize(serializer)
 }
 
 impl Worker {
@@ -32,9 +47,10 @@ impl Worker {
     }
 
     /// Applies `change` to the rarely set fields, allocating or freeing their box as needed.
-    pub(crate) fn edit_rare_fields(&mut self, change: impl FnOnce(&mut RareFields)) {
+    pub(crate) fn edit_rare_fields<R>(&mut self, change: impl FnOnce(&mut RareFields) -> R) -> R {
         let mut rare = self.rare.take().unwrap_or_default();
-        change(&mut rare);
+        let result = change(&mut rare);
         self.rare = Some(rare).filter(|rare| **rare != RareFields::default());
+        result
     }
 }

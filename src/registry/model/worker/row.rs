@@ -14,7 +14,6 @@ use super::{
 use crate::id::{AgentId, JobId, SecretHash, SessionId, Token, WorkerId};
 use crate::model::failure_policy::{MissedThresholds, NoRetryReason};
 use crate::model::lease::{Declaration, Lease};
-use crate::store::extensions::{Extensions, extension_fields};
 use crate::time::{LogTime, Moment, Stamp};
 
 /// The details of a worker that is in Maintenance.
@@ -103,6 +102,7 @@ impl WorkerState {
 
 /// The stored record of a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Worker {
     /// The worker's pool and name.
     pub id: WorkerId,
@@ -120,7 +120,7 @@ pub struct Worker {
     pub entered: Moment,
     /// The worker's most recent fencing token, which identifies a lease or a cleaning run.
     pub token: Token,
-    /// The worker's etag, which each operator action increments.
+    /// The worker's etag, which each operator action and each declaration increments.
     pub generation: u64,
     /// The operator's cordon, which keeps the worker from becoming Available, if any.
     pub cordon: Option<Box<AuditInfo>>,
@@ -134,6 +134,7 @@ pub struct Worker {
     /// becoming Ready. It is cleared like `broken`.
     pub do_not_reuse: bool,
     /// The rarely set fields, or `None` if all have their defaults.
+    #[serde(serialize_with = "super::rare::serialize_released_fields")]
     pub rare: Option<Box<RareFields>>,
     /// The time at which the worker was first registered.
     pub registered: Stamp,
@@ -151,14 +152,6 @@ pub struct Worker {
     pub last_return: Token,
     /// The most recent ended lease, which is kept to tell a late caller how it ended.
     pub last_lease: Option<Box<EndedLease>>,
-    /// The fields that were added after release 0.4.0.
-    #[serde(default)]
-    pub extensions: Extensions<WorkerExtensions>,
-}
-
-extension_fields! {
-    /// The fields that [`Worker`] has gained.
-    WorkerExtensions {}
 }
 
 /// A summary of a worker's most recent ended lease.
@@ -177,6 +170,11 @@ pub struct EndedLease {
 }
 
 impl Worker {
+    /// Returns the name of the resource that the worker stands for, if its agent has named one.
+    pub fn resource(&self) -> Option<&str> {
+        self.extensions().resource.as_deref()
+    }
+
     /// Returns the thresholds that the worker missed at its last health check.
     pub fn missed_thresholds(&self) -> MissedThresholds {
         self.closed.as_ref().map_or_else(MissedThresholds::default, |closed| closed.missed)

@@ -4,10 +4,11 @@ use super::{CheckResult, ensure};
 use crate::id::WorkerId;
 use crate::limits;
 use crate::model::failure_policy::bounds::STRIKES_MAX;
+use crate::model::inheritance::Heir;
 use crate::model::lease::Lease;
 use crate::model::worker::{
-    Cleaning, Drain, Maintenance, MaintenanceReason, MoveOrigin, RareFields, RetiredReason, StateKind, StopOnly,
-    TargetState, Verdict as RunVerdict, Worker, WorkerState,
+    Cleaning, Drain, Maintenance, MaintenanceReason, MoveOrigin, Obligations, RareFields, RetiredReason, StateKind,
+    StopOnly, TargetState, Verdict as RunVerdict, Worker, WorkerState,
 };
 use crate::store::state::State;
 use crate::time::LogTime;
@@ -33,6 +34,7 @@ impl State {
             WorkerState::Available { cleaned_at, .. } => {
                 check_verified_clean(worker, *cleaned_at, now)?;
                 ensure(worker.cordon.is_none(), || "Available under a cordon".into())?;
+                ensure(worker.obligations() == Obligations::default(), || "Available with an obligation".into())?;
             }
             WorkerState::Busy(lease) => self.check_lease(worker, lease)?,
             WorkerState::Maintenance(maintenance) => check_maintenance(worker, maintenance)?,
@@ -48,8 +50,14 @@ impl State {
             "evidence is stored although it is not in Maintenance".into()
         })?;
         self.check_deadline(worker)?;
-        check_broken_stays_out_of_service(worker, kind)?;
-        check_not_offered(worker, kind)?;
+        self.check_resource(worker)?;
+
+        // A declaration that arrives during the next lease takes effect when that lease ends.
+        let may_be_declared_late = kind == StateKind::Busy && self.feature_level() >= limits::OBLIGATIONS_LEVEL;
+        if !may_be_declared_late {
+            check_broken_stays_out_of_service(worker, kind)?;
+        }
+        check_not_offered(worker, kind, may_be_declared_late)?;
         check_failures(worker)?;
         check_operator_actions(worker, kind)
     }
@@ -91,6 +99,17 @@ impl State {
         let timed =
             self.workers.find(id).map(|slot| self.deadlines.get(slot)) == Some(deadline.unwrap_or(LogTime::MAX));
         ensure(timed, || format!("{} is due at {deadline:?}, and has no timer", worker.state))
+    }
+
+    /// Checks that no other worker stands for the worker's resource, and that the resource has no inheritance.
+    fn check_resource(&self, worker: &Worker) -> CheckResult {
+        let is_allowed = worker.extensions().is_empty() || self.feature_level() >= limits::EXTENSIONS_LEVEL;
+        ensure(is_allowed, || "it has fields that earlier releases cannot read".into())?;
+
+        let Some(resource) = &worker.extensions().resource else { return Ok(()) };
+        ensure(self.index.resources.get(resource) == Some(&worker.id), || format!("another worker has {resource}"))?;
+        let inheritance = self.inheritances.get(&Heir::Resource(resource.clone()));
+        ensure(inheritance.is_none(), || format!("it has not inherited the obligations of {resource}"))
     }
 
     fn check_cleaning(&self, worker: &Worker, cleaning: &Cleaning) -> CheckResult {
@@ -159,9 +178,11 @@ fn check_broken_stays_out_of_service(worker: &Worker, kind: StateKind) -> CheckR
 
 /// Checks that a worker is not offered for lease if it is quarantined, suspected of having leftovers or declared not
 /// reusable.
-fn check_not_offered(worker: &Worker, kind: StateKind) -> CheckResult {
+fn check_not_offered(worker: &Worker, kind: StateKind, may_be_declared_late: bool) -> CheckResult {
     let offered = matches!(kind, StateKind::Ready | StateKind::Available | StateKind::Busy);
-    ensure(!(offered && worker.do_not_reuse), || format!("{kind}, though it must not be used again"))?;
+    ensure(!(offered && worker.do_not_reuse) || may_be_declared_late, || {
+        format!("{kind}, though it must not be used again")
+    })?;
     ensure(!(offered && worker.failures().quarantined), || format!("{kind}, though it is quarantined"))?;
     let clean = matches!(kind, StateKind::Ready | StateKind::Available);
     ensure(!(clean && worker.suspected()), || format!("{kind}, although it is suspected of shared residue"))?;

@@ -48,7 +48,7 @@ impl WorkerIndexKeys {
         Self {
             kind,
             class: worker.class,
-            admission: kind == StateKind::Ready && worker.cordon.is_none(),
+            admission: kind == StateKind::Ready && worker.may_be_offered(),
             offer,
             idle,
             idle_checking: cleaning.is_some_and(|cleaning| cleaning.cause == Cause::IdleCheck),

@@ -71,6 +71,7 @@ impl State {
         self.cold.put_evidence(&mut self.pending, id, None);
         self.index.remove_worker_from_agent(&worker.agent, id);
         self.reindex_worker(id, Some(WorkerIndexKeys::from_worker(&worker)), None);
+        self.index.remove_worker_details(&worker);
         self.warm.remove(id);
         self.visits.remove(id);
         self.former_holders.remove(id);

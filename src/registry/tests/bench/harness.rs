@@ -286,7 +286,7 @@ fn leaves_no_row_when_refused(request: &Request) -> bool {
 fn possible_steps(command: &Command, worker: &Worker) -> Vec<Step> {
     let it = |id: &WorkerId, steps: &[Step]| if *id == worker.id { steps.to_vec() } else { Vec::new() };
     match command {
-        Command::OpenSession(open) => {
+        Command::OpenSession(open) | Command::OpenSessionWithDetails(open, _) => {
             let presented = open.workers.iter().any(|presence| presence.worker == worker.id);
             match (presented, open.agent == worker.agent) {
                 (true, true) => vec![Step::Reconnect, Step::Replace, Step::Register],

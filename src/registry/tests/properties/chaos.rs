@@ -214,7 +214,7 @@ impl Chaos {
 
     fn remember(&mut self, command: &Command, outcome: &Outcome) {
         match (command, outcome) {
-            (Command::OpenSession(open), Outcome::SessionOpened(opened)) => {
+            (Command::OpenSession(open) | Command::OpenSessionWithDetails(open, _), Outcome::SessionOpened(opened)) => {
                 let number = open.agent.as_str()[1..].parse().expect("a test agent's name ends with a number");
                 self.sessions.insert(number, opened.session);
                 self.incarnations.insert(number, open.incarnation);
@@ -292,7 +292,7 @@ impl Chaos {
 
     fn command(&mut self) -> Command {
         let made = match self.rng.below(130) {
-            0..=7 => Some(self.open()),
+            0..=7 => Some(self.open_with_resources()),
             8..=10 => self.end_session(),
             11..=24 => Some(self.acquire()),
             25..=26 => self.cancel(),
@@ -311,7 +311,7 @@ impl Chaos {
             124..=128 => self.resume_probe(),
             _ => None,
         };
-        made.unwrap_or(Command::Tick)
+        made.or_else(|| self.revoke_obligation()).unwrap_or(Command::Tick)
     }
 
     /// Deletes many pools in one entry, with more waiters than the entry may end. The first pool uses up the entry's

@@ -51,6 +51,8 @@ struct World {
     bench: Bench,
     rng: Rng,
     naming: Naming,
+    /// How often a worker names its resource when it is listed, in permille.
+    named_permille: u64,
     spec: PoolSpec,
     /// The number of the agent, which grows when another takes its workers over.
     agent: u64,
@@ -83,6 +85,7 @@ impl World {
         let mut world = Self {
             bench: Bench { record_denied: false, ..Bench::new() },
             naming: [Naming::Annotation, Naming::Label, Naming::WorkerName][rng.index(3)],
+            named_permille: if level >= limits::OBLIGATIONS_LEVEL { [0, 0, 700, 1_000][seed as usize % 4] } else { 0 },
             rng,
             spec,
             agent: 0,
@@ -199,6 +202,11 @@ fn resource_is_not_cleaned_or_offered_while_a_holder_may_use_it() {
         // Every wait must end by itself.
         for _ in 0..3 {
             world.pass_time(world.spec.lease.max).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+        }
+        if world.named_permille > 0 {
+            // A named resource also waits for a cleaning that its previous agent may be running.
+            let cleaning = world.spec.cleaning.start_within.plus(world.spec.cleaning.timeout);
+            world.pass_time(cleaning).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         }
         let state = &world.bench.state;
         assert!(

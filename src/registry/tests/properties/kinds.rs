@@ -69,6 +69,8 @@ kinds! {
     AdvanceHost >= 10,
     // This requires feature level 6.
     ReturnJob >= 30,
+    // This requires feature level 7.
+    OpenSessionWithDetails >= 10,
 }
 
 kinds! {

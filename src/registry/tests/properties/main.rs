@@ -10,6 +10,7 @@ mod chaos;
 mod golden;
 mod handover;
 mod kinds;
+mod obligations;
 mod sharing;
 
 use bench::Content;

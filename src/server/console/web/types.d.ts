@@ -49,6 +49,7 @@ export interface Run {
 export interface Handover {
   deadlineMs: string;
   deadline?: string;
+  leasedWorker?: string;
   jobId?: string;
   epoch?: string;
 }

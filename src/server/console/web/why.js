@@ -181,8 +181,10 @@ function explainMaintenance({ maintenance }, logTime, failures) {
 }
 
 /** Says whom a lease-only worker waits for, and until when. @param {import("./types.d.ts").Handover} handover */
-export const describeHandover = ({ jobId, deadline }) =>
-  `waits until ${formatDeadline(deadline)} for ${jobId || "a former holder"} to stop`;
+export const describeHandover = ({ jobId, deadline, leasedWorker }) => {
+  const holder = leasedWorker ? `the running job on ${shortName(leasedWorker)}` : jobId || "a former holder";
+  return `waits until ${formatDeadline(deadline)} for ${holder} to stop`;
+};
 
 /**
  * Explains a worker's state. The result may include advice (`todo`) and a recommended action (`verb`).

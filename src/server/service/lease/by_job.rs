@@ -5,10 +5,12 @@
 //!
 //! # Invariants
 //! * A call that is repeated within [`REUSED_ID_WINDOW`] of its job's end never affects a later lease.
+//! * A call that declares the worker broken or not reusable succeeds only if that declaration has been recorded.
 
 use std::time::Instant;
 
 use remuda_registry::command::ReturnJob;
+use remuda_registry::lease::{Declaration, JobOutcome};
 use remuda_registry::limits::SCHEDULERS_LEVEL;
 use remuda_registry::refusal::{LeaseEnd, Refusal};
 use remuda_registry::warm::TEAM_LABEL;
@@ -52,17 +54,25 @@ pub(super) async fn return_worker(
     access::caller().record_job(&job.job_id);
     access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
 
+    let (declared, was_returned) = replica.node.read(|state| {
+        let exit_codes = state.pool(&worker.pool).map(|pool| &pool.spec.faults.exit_codes);
+        let by_exit_code = command.exit_code.and_then(|code| exit_codes?.get(&code).copied());
+        let last = state.worker(worker).and_then(|row| row.last_lease.as_ref());
+        let was_returned = last.is_some_and(|last| last.epoch == epoch && last.cause == Cause::Returned);
+        (command.outcome.and(by_exit_code).declares(), was_returned)
+    });
+
     let (revision, new_return) = propose(replica, command, deadline).await?;
     let return_id = match new_return {
         Some(return_id) => return_id,
-        None => find_earlier_return(replica, worker, epoch).await?,
+        None => find_earlier_return(replica, worker, epoch, declared).await?,
     };
 
     let mut response = v1::ReturnWorkerToPoolResponse {
         header: Some(replica.header(revision, false)),
         return_name: name::return_name(worker, return_id),
         epoch: epoch.0,
-        already_returned: new_return.is_none(),
+        already_returned: new_return.is_none() || (was_returned && declared.is_some()),
         ret: None,
     };
     if request.wait.is_some() {
@@ -145,17 +155,38 @@ async fn propose(
 }
 
 /// Finds the ID of the cleaning record that was created when an earlier call gave `worker` back, ending the lease with
-/// the fencing token `epoch`. Fails with `LEASE_ENDED` if the lease ended in another way, such as by expiring.
-async fn find_earlier_return(replica: &Replica, worker: &WorkerId, epoch: Token) -> Result<Token, Failure> {
+/// the fencing token `epoch`. Fails with `LEASE_ENDED` if the lease ended in another way, such as by expiring, or
+/// if no return of that lease has recorded what the caller has `declared`.
+async fn find_earlier_return(
+    replica: &Replica,
+    worker: &WorkerId,
+    epoch: Token,
+    declared: Option<Declaration>,
+) -> Result<Token, Failure> {
     let from = row::return_key(worker, epoch);
     let until = row::return_key(worker, Token(u64::MAX));
     let next = replica.node.rows().await?.scan(from, until, 1).await.map_err(Failure::unreadable)?.pop();
     let next = next.map(|(_, value)| row::decode_return(&value)).transpose().map_err(Failure::unreadable)?;
 
     let of_lease = next.filter(|next| next.epoch == Some(epoch));
+    let is_recorded = |declared| {
+        of_lease.as_ref().and_then(|row| row.outcome).and_then(JobOutcome::declares) >= Some(declared)
+            || replica
+                .node
+                .read(|state| state.worker(worker).is_some_and(|row| row.has_recorded_declaration(epoch, declared)))
+    };
+    let is_dropped = declared.is_some_and(|declared| !is_recorded(declared));
+
     match of_lease.and_then(|row| Some(LeaseEnd { job: row.job?, cause: row.cause, return_id: row.return_id })) {
-        Some(end) if end.cause == Cause::Returned => Ok(end.return_id),
-        end => Err(Refusal::LeaseEnded { worker: worker.clone(), epoch, end }.into()),
+        Some(end) if end.cause == Cause::Returned && !is_dropped => Ok(end.return_id),
+        end => {
+            let mut failure = Failure::from(Refusal::LeaseEnded { worker: worker.clone(), epoch, end });
+            if is_dropped {
+                failure.message +=
+                    &format!("; the declaration was not recorded, so use `remuda worker maintenance {worker}`");
+            }
+            Err(failure)
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Generates each kind of random command. Most are valid, and some are stale or invalid.
 
+use remuda_registry::command::WorkerDetails;
+
 use super::*;
 
 impl Chaos {
@@ -25,6 +27,24 @@ impl Chaos {
             version: "test".into(),
             workers,
         }))
+    }
+
+    /// Opens a session. In every other period, the lease-only agent names its resources if the feature level allows it.
+    pub(super) fn open_with_resources(&mut self) -> Command {
+        let names_resources =
+            self.bench.state.feature_level() >= limits::OBLIGATIONS_LEVEL && self.bench.revision % 1_000 < 500;
+        let details_of = |presence: &WorkerPresence| {
+            let resource = presence.annotations.get("db").cloned();
+            (presence.worker.clone(), WorkerDetails { resource, configured_pool: None })
+        };
+
+        match self.open() {
+            Command::OpenSession(open) if names_resources && open.agent == agent(LEASE_ONLY_AGENT) => {
+                let details = open.workers.iter().map(details_of).collect();
+                Command::OpenSessionWithDetails(open, details)
+            }
+            command => command,
+        }
     }
 
     pub(super) fn presence(&mut self, number: u64, index: u64) -> WorkerPresence {
@@ -259,6 +279,25 @@ impl Chaos {
             None => operation,
         };
         Some(Command::Operate { worker: worker.id, operation, actor, reason, etag })
+    }
+
+    /// Builds a command that brings a worker back into service. From feature level 7, cordons and orders no longer
+    /// vanish by themselves, so the pools would otherwise run empty.
+    pub(super) fn revoke_obligation(&mut self) -> Option<Command> {
+        use StateKind::{Cleaning, Lost, Maintenance, Ready};
+        if self.bench.state.feature_level() < limits::OBLIGATIONS_LEVEL {
+            return None;
+        }
+
+        let worker = self.worker(&[Cleaning, Lost, Maintenance, Ready])?;
+        let operation = match worker.state.kind() {
+            _ if worker.cordon.is_some() => Operation::Uncordon,
+            Lost => Operation::Release,
+            Maintenance if worker.broken || worker.failures().culprits.is_empty() => Operation::Resume,
+            _ if worker.pending_move.is_some() => Operation::Resume,
+            _ => return None,
+        };
+        Some(Command::Operate { worker: worker.id, operation, actor: "operator".into(), reason: "".into(), etag: None })
     }
 
     pub(super) fn create_or_delete(&mut self) -> Command {

@@ -2,7 +2,9 @@
 //! identity.
 
 use remuda_registry::agent::COMMANDS_CAPABILITY;
-use remuda_registry::command::{AcquireWorker, JobPresence, OpenSession, Operation, ReturnJob, WorkerPresence};
+use remuda_registry::command::{
+    AcquireWorker, JobPresence, OpenSession, Operation, ReturnJob, SessionDetails, WorkerDetails, WorkerPresence,
+};
 use remuda_registry::job::LiveJob;
 use remuda_registry::lease::{JobOutcome, Renewal};
 use remuda_registry::selector::{Condition, Labels, Requirement, Selector};
@@ -200,7 +202,13 @@ impl World {
 
     fn open_session(&mut self, is_lease_only: bool) -> Checked {
         let mut workers = Vec::new();
+        let mut details = SessionDetails::new();
         for (id, resource) in &self.listed {
+            if is_lease_only && self.named_permille > 0 && self.rng.chance(self.named_permille) {
+                let resource = Some(resource.to_string().into());
+                details.insert(id.clone(), WorkerDetails { resource, configured_pool: None });
+            }
+
             let values = |naming| -> Labels {
                 (self.naming == naming).then(|| ("db".into(), resource.to_string().into())).into_iter().collect()
             };
@@ -229,7 +237,13 @@ impl World {
             version: "test".into(),
             workers,
         };
-        assert!(self.apply(Command::OpenSession(Box::new(open)))?, "the session was refused");
+        let open = Box::new(open);
+        let command = if details.is_empty() {
+            Command::OpenSession(open)
+        } else {
+            Command::OpenSessionWithDetails(open, details)
+        };
+        assert!(self.apply(command)?, "the session was refused");
         Ok(())
     }
 

@@ -1,0 +1,70 @@
+//! The fields that a worker has gained since release 0.4.0.
+//!
+//! In memory they share the box of the rarely set fields, so that a free worker does not grow. In the worker's row they
+//! follow all released fields.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{PendingMove, Worker};
+use crate::id::{JobId, PoolId, Token};
+use crate::model::lease::Declaration;
+use crate::store::extensions::{Extensions, extension_fields};
+use crate::time::LogTime;
+
+extension_fields! {
+    /// The fields that [`Worker`] has gained.
+    WorkerExtensions {
+        /// The epoch and ID of the last job, until a full cleaning has been accepted.
+        1 => uncleaned_job: Option<(Token, JobId)>,
+        /// The operators' orders that have not ended, oldest first. The last one becomes the pending move whenever
+        /// the worker is cleaned.
+        2 => orders: Vec<PendingMove>,
+        /// The latest declaration that a return made, with the epoch of its lease.
+        3 => last_declaration: Option<(Token, Declaration)>,
+        /// The name of the resource that a lease-only worker stands for.
+        4 => resource: Option<Arc<str>>,
+        /// The resource of the last ended lease, if the worker has given it up since.
+        5 => former_resource: Option<Arc<str>>,
+        /// The time until which the worker's agent, which lost contact during a cleaning, may continue that cleaning.
+        6 => cleaning_until: Option<LogTime>,
+        /// The pool that the agent's settings name, if it is not the worker's pool.
+        7 => configured_pool: Option<PoolId>,
+    }
+}
+
+impl Worker {
+    pub(crate) fn extensions(&self) -> &Extensions<WorkerExtensions> {
+        static EMPTY: Extensions<WorkerExtensions> = Extensions::EMPTY;
+        self.rare.as_ref().map_or(&EMPTY, |rare| &rare.extensions)
+    }
+
+    /// Applies `change` to the worker's extensions and returns its result.
+    pub(crate) fn edit_extensions<R>(&mut self, change: impl FnOnce(&mut WorkerExtensions) -> R) -> R {
+        self.edit_rare_fields(|rare| rare.extensions.edit(change))
+    }
+}
+
+// `with = "Worker"` names the functions that `#[serde(remote = "Self")]` derives for the released fields.
+impl Serialize for Worker {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Row<'a>(#[serde(with = "Worker")] &'a Worker, &'a Extensions<WorkerExtensions>);
+
+        Row(self, self.extensions()).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Worker {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        struct Row(#[serde(with = "Worker")] Worker, Extensions<WorkerExtensions>);
+
+        let Row(mut worker, extensions) = Row::deserialize(deserializer)?;
+        if !extensions.is_empty() {
+            worker.edit_rare_fields(|rare| rare.extensions = extensions);
+        }
+        Ok(worker)
+    }
+}

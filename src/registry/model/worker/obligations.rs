@@ -1,0 +1,142 @@
+//! The facts that keep a worker from being offered, and that last through every change of its state.
+//!
+//! | Obligation | Begins with | Ends with |
+//! |---|---|---|
+//! | A cleaning for the last job | The end of a lease | An accepted full cleaning |
+//! | A declaration | A return or a receipt | A resume from Maintenance |
+//! | A cordon | A cordon or a drain | An uncordon |
+//! | An order | Maintenance, a hold, a retirement or a drain | A resume, or as [`OrderKind`] describes |
+//!
+//! Owed cleanings and orders are stored from [`OBLIGATIONS_LEVEL`](crate::limits::OBLIGATIONS_LEVEL).
+
+use serde::{Deserialize, Serialize};
+
+use super::{AuditInfo, MoveOrigin, PendingMove, StateKind, TargetState, Worker};
+use crate::id::{JobId, Token};
+use crate::model::lease::Declaration;
+
+/// The kinds of order that end in different ways. A worker has at most one of each, so that the end of one order
+/// cannot revoke another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OrderKind {
+    /// Maintenance or a retirement, which only an operator ends.
+    Lasting,
+    /// A hold, which also ends after `retention.hold_max_age`.
+    Hold,
+    /// The target state of a drain, which is cancelled with that drain until the worker has reached it.
+    Drain,
+}
+
+impl PendingMove {
+    pub(crate) fn kind(&self) -> OrderKind {
+        match (self.by, self.then) {
+            (MoveOrigin::Drain, _) => OrderKind::Drain,
+            (_, TargetState::Held) => OrderKind::Hold,
+            _ => OrderKind::Lasting,
+        }
+    }
+}
+
+/// All obligations of a worker, in the form in which they pass to its successor.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Obligations {
+    pub(crate) uncleaned_job: Option<(Token, JobId)>,
+    pub(crate) declared: Option<Declaration>,
+    pub(crate) cordon: Option<Box<AuditInfo>>,
+    pub(crate) orders: Vec<PendingMove>,
+}
+
+impl Worker {
+    /// Returns `true` if no obligation keeps the worker from becoming Available. Every admission asks this function.
+    pub(crate) fn may_be_offered(&self) -> bool {
+        self.extensions().uncleaned_job.is_none()
+            && self.declared().is_none()
+            && self.cordon.is_none()
+            && self.extensions().orders.is_empty()
+            && self.pending_move.is_none()
+            && !self.failures().quarantined
+    }
+
+    /// Returns the epoch and ID of the last job, if no full cleaning has been accepted since it ended.
+    pub fn uncleaned_job(&self) -> Option<(Token, &JobId)> {
+        self.extensions().uncleaned_job.as_ref().map(|(epoch, job)| (*epoch, job))
+    }
+
+    /// Returns `true` if the lease with this epoch is known to have made this declaration or a more severe one, even if
+    /// an operator has revoked it since.
+    pub fn has_recorded_declaration(&self, epoch: Token, declared: Declaration) -> bool {
+        self.extensions().last_declaration.is_some_and(|(by, recorded)| by == epoch && recorded >= declared)
+    }
+
+    pub(crate) fn obligations(&self) -> Obligations {
+        Obligations {
+            uncleaned_job: self.extensions().uncleaned_job.clone(),
+            declared: self.declared(),
+            cordon: self.cordon.clone(),
+            orders: self.extensions().orders.clone(),
+        }
+    }
+
+    /// Adds a predecessor's obligations to the worker's own.
+    pub(crate) fn add_obligations(&mut self, obligations: Obligations) {
+        let Obligations { uncleaned_job, declared, cordon, orders } = obligations;
+        self.edit_extensions(|fields| fields.uncleaned_job = fields.uncleaned_job.take().max(uncleaned_job));
+        self.cordon = self.cordon.take().or(cordon);
+        if let Some(declared) = declared {
+            self.record_declaration(declared);
+        }
+
+        for order in orders {
+            self.pending_move = None;
+            self.add_order(order);
+        }
+        self.schedule_latest_order();
+    }
+
+    /// Removes the obligations of a Retired worker, after they have passed to a successor.
+    pub(crate) fn clear_obligations(&mut self) {
+        self.broken = false;
+        self.do_not_reuse = false;
+        self.cordon = None;
+        self.edit_extensions(|fields| {
+            fields.uncleaned_job = None;
+            fields.orders.clear();
+        });
+    }
+
+    /// Records an order, which replaces any earlier one of its kind.
+    pub(crate) fn add_order(&mut self, order: PendingMove) {
+        self.edit_extensions(|fields| {
+            fields.orders.retain(|earlier| earlier.kind() != order.kind());
+            fields.orders.push(order);
+        });
+    }
+
+    /// Revokes the orders that `is_revoked` selects. The latest remaining order then applies again.
+    pub(crate) fn revoke_orders(&mut self, is_revoked: impl Fn(&PendingMove) -> bool) {
+        self.pending_move.take_if(|order| is_revoked(order));
+        self.edit_extensions(|fields| fields.orders.retain(|order| !is_revoked(order)));
+        self.schedule_latest_order();
+    }
+
+    /// Makes the latest order take effect at the end of the current lease or cleaning, unless another move is pending.
+    pub(crate) fn schedule_latest_order(&mut self) {
+        if matches!(self.state.kind(), StateKind::Busy | StateKind::Cleaning) {
+            self.restore_pending_move();
+        }
+    }
+
+    /// Sets the pending move from the latest order, for a worker that is in Cleaning or on its way there.
+    pub(crate) fn restore_pending_move(&mut self) {
+        if self.pending_move.is_none() {
+            self.pending_move = self.extensions().orders.last().cloned().map(Box::new);
+        }
+    }
+
+    /// Records that a drain has taken the worker to Maintenance, which an uncordon therefore no longer cancels.
+    pub(crate) fn complete_drain_order(&mut self) {
+        if let Some(order) = self.edit_extensions(|fields| fields.orders.pop_if(|it| it.kind() == OrderKind::Drain)) {
+            self.add_order(PendingMove { by: MoveOrigin::Operator, ..order });
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! The record of what one resource owes and what was said about it, by the rules of the manual.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use remuda_registry::command::Operation;
+use remuda_registry::event::WorkerMoved;
+use remuda_registry::lease::Declaration;
+use remuda_registry::pool::PoolSpec;
+use remuda_registry::worker::{MaintenanceReason, StateKind, Step, TargetState};
+use remuda_registry::{LogTime, Token};
+
+use super::Checked;
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// The lease whose files are on the resource.
+    pub(super) job: Option<Token>,
+    pub(super) is_declared: bool,
+    pub(super) is_retired: bool,
+    /// The most severe declaration of each lease. Repeating it is a retry, and not a new entry.
+    declarations: BTreeMap<Token, Declaration>,
+    is_cordoned: bool,
+    order: Option<TargetState>,
+    /// The target of a drain that can still be cancelled, and the reason that identifies that drain in events.
+    drain: Option<(TargetState, Arc<str>)>,
+    held_since: Option<LogTime>,
+    /// Whether the worker last entered Maintenance because of a hold.
+    shows_hold: bool,
+}
+
+impl Ledger {
+    /// Returns an error if the resource must not be offered.
+    pub(super) fn check_offer(&self) -> Checked {
+        let entries = [
+            (self.is_declared, "a declaration"),
+            (self.order.is_some() || self.drain.is_some() || self.held_since.is_some() || self.is_retired, "an order"),
+            (self.is_cordoned, "a cordon"),
+            (self.job.is_some(), "an uncleaned job"),
+        ];
+        let open = entries.iter().find(|(is_open, _)| *is_open);
+        open.map_or(Ok(()), |(_, entry)| Err(format!("is offered despite {entry}: {self:?}")))
+    }
+
+    /// Returns `true` if the ledger has an entry that does not end by itself.
+    pub(super) fn needs_operator(&self) -> bool {
+        self.is_declared || self.is_retired || self.is_cordoned || self.order.is_some() || self.drain.is_some()
+    }
+
+    pub(super) fn declare(&mut self, epoch: Token, declared: Declaration) {
+        if self.declarations.get(&epoch) < Some(&declared) {
+            self.declarations.insert(epoch, declared);
+            self.is_declared = true;
+        }
+    }
+
+    /// Records an operation that was accepted while the worker was in the state `before`.
+    pub(super) fn record(&mut self, operation: &Operation, reason: Arc<str>, before: StateKind, now: LogTime) {
+        match operation {
+            Operation::Cordon => self.is_cordoned = true,
+            Operation::Uncordon => {
+                self.is_cordoned = false;
+                self.drain = None;
+            }
+            Operation::Drain { then, .. } => {
+                self.is_cordoned = true;
+                self.drain = (*then != TargetState::Ready).then_some((*then, reason));
+            }
+            Operation::Maintain { .. } => self.order = Some(TargetState::Maintenance),
+            Operation::Retire { .. } => self.order = Some(TargetState::Retired),
+            Operation::Hold { .. } => self.held_since = Some(now),
+            Operation::Resume => {
+                self.revoke_orders(|_| true);
+                self.is_declared &= before != StateKind::Maintenance;
+            }
+            // A departed worker returns with a cordon in place of these orders.
+            Operation::Depart { .. } => self.is_cordoned |= self.revoke_orders(|then| then != TargetState::Retired),
+            Operation::OfLease { operation, .. } => self.record(operation, reason, before, now),
+            Operation::Release | Operation::ConfirmStopped { .. } => {}
+        }
+    }
+
+    /// Removes the orders with a target that `is_revoked` selects. Returns `true` if there were any.
+    pub(super) fn revoke_orders(&mut self, is_revoked: impl Fn(TargetState) -> bool) -> bool {
+        let order = self.order.take_if(|then| is_revoked(*then));
+        let drain = self.drain.take_if(|(then, _)| is_revoked(*then));
+        let hold = self.held_since.take_if(|_| is_revoked(TargetState::Held));
+        order.is_some() || drain.is_some() || hold.is_some()
+    }
+
+    /// Checks and records a change of the worker's state.
+    pub(super) fn observe(&mut self, moved: &WorkerMoved, now: LogTime, spec: &PoolSpec) -> Checked {
+        match moved.to {
+            Some(StateKind::Available) => self.check_offer()?,
+            Some(StateKind::Busy) => {
+                self.check_offer()?;
+                self.job = moved.epoch;
+            }
+            Some(StateKind::Maintenance) => {
+                let completed = self.drain.take_if(|(_, reason)| moved.because.as_ref() == Some(reason));
+                self.order = completed.map(|(then, _)| then).or(self.order);
+                self.shows_hold = moved.reason == Some(MaintenanceReason::Held);
+            }
+            Some(StateKind::Cleaning) if moved.step == Some(Step::Retry) && self.shows_hold => {
+                self.held_since.take_if(|since| now.since(*since) >= spec.retention.hold_max_age);
+            }
+            // The agent never learned of the retirement. Its cause is still in the ledger, and can now be revoked.
+            Some(StateKind::Cleaning) if moved.from.is_none() => self.is_retired = false,
+            Some(StateKind::Retired) if moved.retired.is_some_and(|reason| !reason.allows_return()) => {
+                if !self.needs_operator() {
+                    return Err("is retired without a reason".to_owned());
+                }
+                self.is_retired = true;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
