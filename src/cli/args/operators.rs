@@ -309,7 +309,7 @@ pub(crate) struct MaintenanceArgs {
 pub(crate) struct ResumeArgs {
     #[command(flatten)]
     pub(crate) operation: WorkerOperationArgs,
-    /// Clean only the selected workers that are free. Workers in maintenance and pending operator actions are left alone
+    /// Clean only the selected workers that are free. Workers in maintenance and pending actions are left alone
     #[arg(long, conflicts_with = "workers")]
     pub(crate) free: bool,
 }

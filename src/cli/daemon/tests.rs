@@ -95,7 +95,7 @@ const AGENT: Daemon = Daemon {
         ("workers.name", &["\"\"", "\"W\"", "\"1w\"", "\"w_1\"", "\"w-\""]),
         ("workers.labels", &["{ a = 1 }", "{ a = [\"b\"] }", "{ \"a b\" = \"c\" }", "{ a = \"b c\" }"]),
         ("workers.annotations", &["{ a = 1 }", "{ a = { b = \"c\" } }", "{ \"a b\" = \"c\" }"]),
-        ("workers.resource", &["\"a b\""]),
+        ("workers.resource", &["\"a b\"", "\"without-commands-false\""]),
         ("workers.devices", &["[\"nvidia0\"]", "[\"/dev/\"]", "[\"/dev/../etc/passwd\"]", "[\"/dev/nvidia*\"]"]),
         ("workers.groups", &["[\"\"]", "[\"a b\"]"]),
         ("workers.env", &["{ A = 1 }", "{ \"A=B\" = \"c\" }", "{ TMPDIR = \"/x\" }"]),
@@ -103,7 +103,6 @@ const AGENT: Daemon = Daemon {
     conflicts: &[
         (&[("listen", "\"10.0.0.1:1\"")], "listen"),
         (&[("admin", "\"[::]:1\"")], "admin"),
-        (&[("workers.resource", "\"db\"")], "workers[0].resource"),
         (&[("endpoints", "[\"https://a:1\"]")], "ca"),
         (&[("listen", "\"127.0.0.1:9\""), ("admin", "\"127.0.0.1:9\"")], "admin"),
     ],

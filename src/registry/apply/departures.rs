@@ -5,7 +5,7 @@
 //!
 //! * Only the live session of a worker's own agent can give the worker up.
 //! * A departure never makes a worker more available than it was. A retirement that an operator requested or that a
-//!   reuse limit demands stays permanent, and a worker that an operator took out of service returns cordoned.
+//!   reuse limit demands stays permanent, and a worker that an operator took out of service returns cordoned or held.
 
 use crate::command::Operation;
 use crate::event::Note;
@@ -67,10 +67,10 @@ impl Entry<'_> {
             (_, next) => (None, next.map(|next| next.audit.clone())),
         };
 
-        // A cordon takes the place of every order but a retirement.
-        let is_replaced = |order: &PendingMove| order.then != TargetState::Retired;
+        // A cordon takes the place of an order for Maintenance. At earlier feature levels, it also replaces a hold.
+        let is_replaced = |order: &PendingMove| order.then == TargetState::Maintenance;
         let replaced = worker.extensions().orders.iter().rfind(|order| is_replaced(order));
-        let hold = hold.or_else(|| replaced.map(|order| order.audit.clone()));
+        let hold = if self.keeps_obligations() { replaced.map(|order| order.audit.clone()) } else { hold };
         if let Some(hold) = hold.filter(|_| worker.cordon.is_none()) {
             self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(hold)));
         }

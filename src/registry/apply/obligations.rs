@@ -34,6 +34,7 @@ impl Entry<'_> {
         worker.edit_extensions(|fields| {
             fields.uncleaned_job = Some((epoch, job));
             fields.former_resource = None;
+            fields.renamed_to = None;
             fields.last_declaration = declaration.or(fields.last_declaration);
         });
     }
@@ -72,10 +73,26 @@ impl Entry<'_> {
         if former_resource.is_none() || may_still_have_resource {
             self.impose_obligations(id, Obligations { declared: Some(declared), ..Obligations::default() });
         }
+        if let Some(new_name) = self.latest_name(id) {
+            self.impose_obligations(&new_name, Obligations { declared: Some(declared), ..Obligations::default() });
+        }
         if let Some(resource) = former_resource {
             self.declare_resource(id, resource, declared);
         }
         true
+    }
+
+    /// Records the guess that a worker was renamed, so that a late declaration reaches its new name.
+    pub(super) fn record_rename(&mut self, former_name: &WorkerId, id: &WorkerId) {
+        self.state.edit_worker(former_name).edit_extensions(|fields| fields.renamed_to = Some(id.clone()));
+        // The newest name points nowhere, so the names cannot form a cycle.
+        self.state.edit_worker(id).edit_extensions(|fields| fields.renamed_to = None);
+    }
+
+    /// Returns the name that a worker appears to have now, or `None` if it was not renamed.
+    fn latest_name(&self, id: &WorkerId) -> Option<WorkerId> {
+        let next = |worker: &&Worker| self.state.workers.get(worker.extensions().renamed_to.as_ref()?);
+        std::iter::successors(self.state.workers.get(id), next).skip(1).last().map(|worker| worker.id.clone())
     }
 
     /// Adds obligations to a worker in any state. A free worker leaves the pool at once, and a leased one after its

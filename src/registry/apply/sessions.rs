@@ -119,6 +119,7 @@ impl Entry<'_> {
         for (id, former_name) in renamed.iter().filter(|(id, _)| results[id].is_ok()) {
             let former = self.state.workers.get(former_name).expect("opening a session does not remove a worker");
             self.impose_obligations(id, former.obligations());
+            self.record_rename(former_name, id);
         }
 
         self.end_unreported_leases(&awaited);

@@ -58,7 +58,8 @@ fn pool_change_problem(worker: &Worker) -> Option<Need> {
     let id = &worker.id;
     let wanted = worker.extensions().configured_pool.as_ref()?;
     let text = format!(
-        "stays in pool {}, although its settings name {wanted}; run `remuda worker retire {id}`, then restart its agent",
+        "stays in pool {}, although its settings name {wanted}; run `remuda worker retire {id}`, then restart \
+         its agent",
         id.pool
     );
 

@@ -4,7 +4,8 @@
 //! pool that was last saved at a lower level, they are inferred from the settings in effect.
 //!
 //! # Invariants
-//! * Creating a pool from another's given settings yields the same pool.
+//! * Creating a pool from another's given settings yields the same pool, unless a warning says that the other's
+//!   directories are not emptied.
 //! * A given value either takes effect or is named in a warning.
 
 pub(super) mod given;
@@ -55,24 +56,42 @@ pub fn update(
     let kept = older_clients::keep_unknown_settings(&mut requested, &mask, release, &previous, current);
 
     let pool = ExistingPool { current, given: previous, level };
-    let (spec, wanted) = if mask.is_empty() {
+    let (mut spec, wanted) = if mask.is_empty() {
         (pool.replace(&requested, release)?, requested)
     } else {
         (pool.edit(&requested, &mask)?, merge(pool.given.clone(), &requested, &mask))
     };
 
+    // An existing pool's own commands may fill its directories. Remuda starts to empty them only if the caller is
+    // applying the cleaning settings, and has a client that shows the warning.
+    let has_temp_step = |spec: &PoolSpec| spec.plan.steps.iter().any(|step| step.kind == StepKind::Temp);
+    let keeps_folders = !spec.plan.folders.is_empty() && spec.plan.folders == current.plan.folders;
+    let is_deliberate = release.is_some() && (mask.is_empty() || mask.iter().any(|path| path.starts_with("cleaning")));
+    if keeps_folders && !is_deliberate && !given::steps(&wanted).iter().any(|step| step.kind() == v1::step::Kind::Temp)
+    {
+        keep_own_commands_in_charge(&mut spec, current);
+    }
+
     // An update that changes nothing must not rewrite a pool of an earlier level.
     let is_unchanged = given::stored(&spec) == Some(pool.given) && have_same_effect(&spec, current);
     let spec = if is_unchanged { current.clone() } else { spec };
 
-    let has_temp_step = |spec: &PoolSpec| spec.plan.steps.iter().any(|step| step.kind == StepKind::Temp);
-    let keeps_folders = !spec.plan.folders.is_empty() && spec.plan.folders == current.plan.folders;
     let starts_emptying = (keeps_folders && has_temp_step(&spec) && !has_temp_step(current))
         .then(|| "cleaning.folders: from now on, every cleaning empties the directories".to_owned());
     Ok(Resolved {
         warnings: kept.into_iter().chain(starts_emptying).chain(warnings(Some(&wanted), &spec)).collect(),
         spec,
     })
+}
+
+/// Removes the added `temp` step from `spec` if it is the only new step of a plan that has a hook or a reset.
+fn keep_own_commands_in_charge(spec: &mut PoolSpec, current: &PoolSpec) {
+    let before = current.plan.steps.iter().map(|step| &step.kind);
+    let after = spec.plan.steps.iter().map(|step| &step.kind).filter(|kind| **kind != StepKind::Temp);
+
+    if before.clone().any(|kind| matches!(kind, StepKind::Hook | StepKind::Reset)) && before.eq(after) {
+        spec.plan.steps.retain(|step| step.kind != StepKind::Temp);
+    }
 }
 
 /// Returns a pool that has only the fields that describe its settings.
@@ -243,4 +262,38 @@ fn warnings(given: Option<&v1::PoolSpec>, spec: &PoolSpec) -> Vec<String> {
         ));
     }
     warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_deliberate_update_empties_the_directories_that_a_hook_may_fill() {
+        let step = |name: &str, kind: v1::step::Kind, command| v1::Step {
+            name: name.into(),
+            kind: kind.into(),
+            command,
+            ..Default::default()
+        };
+        let steps =
+            vec![step("stop", v1::step::Kind::Stop, vec![]), step("seed", v1::step::Kind::Hook, vec!["seed".into()])];
+        let cleaning = v1::CleaningSettings { steps, folders: vec!["/srv/ci/{worker}".into()], ..Default::default() };
+        let mut settings = v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() };
+        let current = create(&settings, 6).unwrap().spec;
+        settings.description = "changed".into();
+
+        for (path, release, empties) in
+            [(Some("description"), Some("0.5.0"), false), (None, None, false), (None, Some("0.5.0"), true)]
+        {
+            let request = v1::UpdatePoolRequest {
+                pool: Some(v1::Pool { spec: Some(settings.clone()), ..Default::default() }),
+                update_mask: path.map(|path| prost_types::FieldMask { paths: vec![path.into()] }),
+                ..Default::default()
+            };
+            let Resolved { spec, warnings } = update(&request, &current, 7, release).unwrap();
+            assert_eq!(spec.plan.steps.iter().any(|step| step.kind == StepKind::Temp), empties, "{path:?} {release:?}");
+            assert_eq!(warnings.iter().any(|warning| warning.contains("not emptied")), !empties);
+        }
+    }
 }

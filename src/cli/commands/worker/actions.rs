@@ -7,7 +7,7 @@
 //! * All workers of a host are cordoned before waiting for any of them, so that no job moves to a worker that is about
 //!   to be drained too.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use remuda_client::{Client, Error};
@@ -152,9 +152,8 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
         return Err(failure);
     }
 
-    let drained: BTreeSet<_> = responses.into_iter().map(|response| response.worker.name).collect();
     let workers = wait_until_workers_free(&client, &args.operation).await?;
-    let is_dirty = |worker: &&Worker| !worker.uncleaned_job_id.is_empty() && drained.contains(&worker.name);
+    let is_dirty = |worker: &&Worker| !worker.uncleaned_job_id.is_empty();
     let describe = |worker: &Worker| format!("{} (job {})", short_name(&worker.name), worker.uncleaned_job_id);
     let dirty = formatting::join_names_with_limit(workers.iter().filter(is_dirty).map(describe), MAX_LISTED_NAMES);
     print_workers(context.output, workers)?;

@@ -39,6 +39,8 @@ impl Entry<'_> {
         moved.successors.retain(|id| self.state.workers.get(id).is_some_and(|worker| worker.agent == open.agent));
 
         let named_resource = |id| details.get(id).and_then(|details| details.resource.as_deref());
+        let claimed: BTreeSet<_> = details.values().filter_map(|details| details.resource.as_deref()).collect();
+        let mut annotations_of_unclaimed = BTreeSet::new();
         let mut has_unnamed_holder = !moved.successors.is_empty();
         for worker in self.state.workers_of(&open.agent) {
             has_unnamed_holder |= worker.resource().is_none() && self.has_holder_of_unnamed_resource(worker);
@@ -47,6 +49,9 @@ impl Entry<'_> {
                 Some(resource) => named_resource(&worker.id) != Some(resource),
                 None => listed.get(&worker.id).is_none_or(|presence| self.gives_up_resource(worker, presence)),
             };
+            if worker.resource().is_some_and(|resource| !claimed.contains(resource)) && !worker.annotations.is_empty() {
+                annotations_of_unclaimed.insert(&*worker.annotations);
+            }
             if is_given_up {
                 self.holders_of(worker).for_each(|holder| moved.add_holder(holder));
             }
@@ -59,10 +64,12 @@ impl Entry<'_> {
             let unknown_holder = || self.holder_from_before_restore(id).filter(|_| has_resources);
             let is_successor = match named_resource(id) {
                 None => self.may_take_over_resource(open, presence, &moved.omitted),
-                // A named resource needs a guess only if it may have been leased without its name.
+                // A named resource needs a guess only if it may have been leased without a name or under another.
                 Some(resource) => {
                     self.takes_named_resource(open, presence, resource, &moved.omitted)
-                        && (has_unnamed_holder || unknown_holder().is_some_and(|it| it.stops_by > self.now()))
+                        && (has_unnamed_holder
+                            || annotations_of_unclaimed.contains(&presence.annotations)
+                            || unknown_holder().is_some_and(|it| it.stops_by > self.now()))
                 }
             };
 
@@ -160,8 +167,9 @@ impl Entry<'_> {
         let listed: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
         let is_candidate = |worker: &&Worker| {
             let has_ended = matches!(worker.state, WorkerState::Retired { reason, .. } if !reason.allows_return());
-            let is_newly_omitted = !listed.contains(&worker.id) && !was_omitted(&worker.id);
-            is_newly_omitted && !has_ended && worker.resource().is_none() && !worker.annotations.is_empty()
+            let has_successor = was_omitted(&worker.id) && worker.extensions().renamed_to.is_some();
+            let is_unclaimed = !listed.contains(&worker.id) && !has_successor;
+            is_unclaimed && !has_ended && worker.resource().is_none() && !worker.annotations.is_empty()
         };
 
         let mut former_names = BTreeMap::<_, VecDeque<_>>::new();

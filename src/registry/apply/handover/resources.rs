@@ -47,6 +47,12 @@ impl Entry<'_> {
     /// Moves the named resources to the workers that a session lists. Call this after the omitted workers have left the
     /// previous session, and before any listed one can be leased. New workers get theirs when they are registered.
     pub(in crate::apply) fn reassign_resources(&mut self, open: &OpenSession, details: &SessionDetails) {
+        // This agent is back, and has stopped the cleanings of the workers that it no longer serves.
+        let interrupted = self.state.workers_of(&open.agent).filter(|it| it.extensions().cleaning_until.is_some());
+        for id in interrupted.map(|worker| worker.id.clone()).collect::<Vec<_>>() {
+            self.state.edit_worker(&id).edit_extensions(|fields| fields.cleaning_until = None);
+        }
+
         let accepted = open.workers.iter().filter(|presence| self.classify_registration(open, presence).is_ok());
         let accepted: Vec<_> =
             accepted.map(|it| (&it.worker, details.get(&it.worker).cloned().unwrap_or_default())).collect();

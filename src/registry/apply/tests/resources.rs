@@ -192,3 +192,34 @@ fn full_table_drops_a_cordon_before_an_order() {
     connect(&mut group, "old", &workers);
     assert_eq!(workers.map(|(name, ..)| group.row(name).may_be_offered()), [false, false, true, false]);
 }
+
+#[test]
+fn late_declaration_follows_guessed_renames() {
+    let mut group = cluster(limits::FEATURE_LEVEL, &[("w1", "a", "")]);
+    let epoch = group.lease("w1", &[]).unwrap();
+    connect(&mut group, "old", &[("other", "b", "")]);
+    connect(&mut group, "old", &[("w2", "a", "")]);
+    connect(&mut group, "old", &[("w3", "a", "")]);
+
+    assert!(give_back(&mut group, "w1", epoch, JobOutcome::Broken));
+    assert!(group.row("w3").broken);
+}
+
+#[test]
+fn renamed_resource_with_the_same_annotations_waits_for_its_holder() {
+    let mut group = cluster(limits::FEATURE_LEVEL, &[("w1", "a", "shop")]);
+    group.lease("w1", &[]).unwrap();
+    connect(&mut group, "old", &[("w2", "a", "store")]);
+    assert!(waits(&group, "w2"));
+}
+
+#[test]
+fn resource_does_not_wait_for_an_agent_that_has_given_it_up() {
+    let mut group = cluster(limits::FEATURE_LEVEL, &[("w1", "a", "shop")]);
+    let epoch = group.lease("w1", &[]).unwrap();
+    connect(&mut group, "old", &[("other", "b", "blog")]);
+    assert!(give_back(&mut group, "w1", epoch, JobOutcome::Success));
+
+    connect(&mut group, "new", &[("w2", "a", "shop")]);
+    assert!(!waits(&group, "w2"));
+}

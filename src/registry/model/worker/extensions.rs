@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{PendingMove, Worker};
-use crate::id::{JobId, PoolId, Token};
+use crate::id::{JobId, PoolId, Token, WorkerId};
 use crate::model::lease::Declaration;
 use crate::store::extensions::{Extensions, extension_fields};
 use crate::time::LogTime;
@@ -31,6 +31,8 @@ extension_fields! {
         6 => cleaning_until: Option<LogTime>,
         /// The pool that the agent's settings name, if it is not the worker's pool.
         7 => configured_pool: Option<PoolId>,
+        /// The worker that appears to have taken over the unnamed resource of the last ended lease.
+        8 => renamed_to: Option<WorkerId>,
     }
 }
 

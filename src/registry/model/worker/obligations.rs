@@ -19,8 +19,10 @@ use crate::model::lease::Declaration;
 /// cannot revoke another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OrderKind {
-    /// Maintenance or a retirement, which only an operator ends.
-    Lasting,
+    /// Maintenance, which only a resume ends.
+    Maintenance,
+    /// A retirement, which also gives way to a later order for Maintenance, and to a takeover of the worker's name.
+    Retirement,
     /// A hold, which also ends after `retention.hold_max_age`.
     Hold,
     /// The target state of a drain, which is cancelled with that drain until the worker has reached it.
@@ -32,7 +34,8 @@ impl PendingMove {
         match (self.by, self.then) {
             (MoveOrigin::Drain, _) => OrderKind::Drain,
             (_, TargetState::Held) => OrderKind::Hold,
-            _ => OrderKind::Lasting,
+            (_, TargetState::Retired) => OrderKind::Retirement,
+            _ => OrderKind::Maintenance,
         }
     }
 }
@@ -108,6 +111,9 @@ impl Worker {
     pub(crate) fn add_order(&mut self, order: PendingMove) {
         self.edit_extensions(|fields| {
             fields.orders.retain(|earlier| earlier.kind() != order.kind());
+            if order.kind() == OrderKind::Maintenance {
+                fields.orders.retain(|earlier| earlier.kind() != OrderKind::Retirement);
+            }
             fields.orders.push(order);
         });
     }

@@ -195,7 +195,8 @@ impl Worker {
     /// Returns the reason why this worker's cleaning runs only stop the job, or `None` if they clean fully. A broken or
     /// held worker is preserved for inspection.
     pub fn stop_only(&self) -> Option<StopOnly> {
-        let held = self.pending_move.as_ref().is_some_and(|next| next.then == TargetState::Held);
+        let mut orders = self.pending_move.as_deref().into_iter().chain(&self.extensions().orders);
+        let held = orders.any(|order| order.then == TargetState::Held);
         if self.broken { Some(StopOnly::Broken) } else { held.then_some(StopOnly::Held) }
     }
 

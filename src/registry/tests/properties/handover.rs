@@ -235,5 +235,6 @@ fn rules_of_release_0_3_violate_the_property() {
 
 #[test]
 fn retired_worker_that_is_listed_again_keeps_its_wait_through_a_takeover() {
-    assert_eq!(run(640, limits::FEATURE_LEVEL).err(), None);
+    // The seed produces this sequence at the feature level at which it was found.
+    assert_eq!(run(640, limits::SCHEDULERS_LEVEL).err(), None);
 }

@@ -24,9 +24,11 @@ remuda acquire --pool db --wait 1m -- ls -a ~/work 2> /dev/null
 #> ..
 
 ## a drain that retires a dirty worker fails
-rm ~/repaired; start_agent agent; quiet remuda acquire --pool db --wait 1m --job last --lease-file lease
-remuda worker drain --pool db --then retired > /dev/null 2> drain.log & drain=$!
+start_agent agent; quiet remuda acquire --pool db --wait 1m --job last --lease-file lease; rm ~/repaired
+remuda worker drain --pool db --selector os=linux --then retired > /dev/null 2> drain.log & drain=$!
 when 'remuda worker get db/w | grep RETIRED'; quiet remuda return --lease-file lease --no-wait
 wait $drain; echo $?; grep error drain.log
 #> 10
 #> error: these workers have not passed a cleaning since their last job: db/w (job last)
+exits 10 'job last' remuda worker drain --pool db --selector os=linux --then retired > /dev/null
+#> [exit 0]

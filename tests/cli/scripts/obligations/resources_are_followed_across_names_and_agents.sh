@@ -17,9 +17,10 @@ ps -o stat= -p "$(< ~/hook.pid)" | grep -cv Z
 
 ## an agent with an empty state directory waits for the lease
 for name in one two; do
-  agent_settings $name 'commands = false' "$(worker db $name "resource = 'shop'" "annotations.file = '$HOME/one'")"
+  agent_settings host-$name 'commands = false' "$(worker db $name "resource = 'shop'" "annotations.file = '$HOME/one'")"
 done
-start_agent one; when 'remuda worker get db/one'; start_holder one; holder=$!; stop_agents one; start_agent two
+start_agent host-one; when 'remuda worker get db/one'; start_holder one; holder=$!
+stop_agents host-one; when 'remuda worker get db/one | grep "agent silent"'; start_agent host-two
 when 'remuda needs | grep "names the resource of db/one for db/two"'
 kill $holder; wait $holder; history_of one; remuda worker get db/two -o json | jq -r .worker.resource
 #> write stopped reset

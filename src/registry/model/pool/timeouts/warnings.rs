@@ -1,7 +1,5 @@
 //! Finds the settings that a pool's cleaning plan cannot honor, and describes what happens instead.
 
-use std::time::Duration;
-
 use super::completion::default_temp_step;
 use super::{DEFAULT_RUN_TIMEOUT, custom_stop_timeout, sum};
 use crate::model::plan::{Probe, StepKind};
@@ -51,7 +49,7 @@ impl PoolSpec {
             return Some(format!(
                 "cleaning.folders: the directories are not emptied, because no step of kind `temp` runs in every \
                  attempt; {}",
-                remedy("make room for one in cleaning.steps and cleaning.timeout"),
+                remedy("apply the pool's file again, with room for one in cleaning.steps and cleaning.timeout"),
             ));
         }
 
@@ -115,5 +113,10 @@ impl PoolSpec {
 }
 
 fn format_time(time: Millis) -> String {
-    format!("{:?}", Duration::from_millis(time.0))
+    if time < Millis::secs(1) {
+        return time.to_string();
+    }
+
+    let seconds = format!("{}.{:03}", time.0 / 1_000, time.0 % 1_000);
+    format!("{}s", seconds.trim_end_matches('0').trim_end_matches('.'))
 }

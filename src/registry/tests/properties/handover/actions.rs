@@ -28,6 +28,11 @@ pub(super) fn preemptible_jobs() -> Selector {
 
 impl World {
     pub(super) fn step(&mut self) -> Checked {
+        // From feature level 7, orders no longer vanish by themselves, so the pool would run empty without this.
+        if self.bench.state.feature_level() >= limits::OBLIGATIONS_LEVEL && self.rng.chance(50) {
+            self.revoke_orders()?;
+        }
+
         match self.rng.below(100) {
             0..=19 => self.report_cleanings(),
             20..=34 => self.acquire(None),
@@ -143,6 +148,17 @@ impl World {
             }
         };
         self.operate(worker.id, operation)
+    }
+
+    fn revoke_orders(&mut self) -> Checked {
+        for worker in self.workers() {
+            if worker.cordon.is_some() {
+                self.operate(worker.id, Operation::Uncordon)?;
+            } else if worker.pending_move.is_some() || worker.state.kind() == StateKind::Maintenance {
+                self.operate(worker.id, Operation::Resume)?;
+            }
+        }
+        Ok(())
     }
 
     /// Stops everyone who leased a worker or uses its resource, and then tells the registry so.
@@ -294,8 +310,9 @@ impl World {
     /// Makes a backup, or restores the last one. For the holders, the restore takes no time.
     fn back_up_or_restore(&mut self) -> Checked {
         let Some(backup) = self.backup.take() else {
-            // A restore would raise the feature level.
-            self.backup = (self.bench.state.feature_level() == limits::FEATURE_LEVEL).then(|| self.bench.state.clone());
+            // A restore raises the feature level, which would hide the violations of level 5.
+            self.backup =
+                (self.bench.state.feature_level() >= limits::SCHEDULERS_LEVEL).then(|| self.bench.state.clone());
             return Ok(());
         };
 

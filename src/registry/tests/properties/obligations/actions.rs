@@ -170,6 +170,9 @@ impl World {
     pub(super) fn report_cleaning(&mut self, resource: usize, may_fail: bool) -> Checked {
         let Some(worker) = self.worker(resource).cloned() else { return Ok(()) };
         let Some(cleaning) = worker.cleaning() else { return Ok(()) };
+        if cleaning.stop_only.is_none() && self.resources[resource].ledger.is_held() {
+            return Err(format!("{} is reset although it is held", worker.id));
+        }
         let named_job = worker.uncleaned_job().map(|(epoch, _)| epoch).or(cleaning.epoch);
 
         let mut receipt = receipt::clean(&self.spec.plan, cleaning.generation);

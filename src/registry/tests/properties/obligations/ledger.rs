@@ -21,7 +21,8 @@ pub(super) struct Ledger {
     /// The most severe declaration of each lease. Repeating it is a retry, and not a new entry.
     declarations: BTreeMap<Token, Declaration>,
     is_cordoned: bool,
-    order: Option<TargetState>,
+    /// The targets of the orders for Maintenance and retirement.
+    orders: Vec<TargetState>,
     /// The target of a drain that can still be cancelled, and the reason that identifies that drain in events.
     drain: Option<(TargetState, Arc<str>)>,
     held_since: Option<LogTime>,
@@ -34,7 +35,10 @@ impl Ledger {
     pub(super) fn check_offer(&self) -> Checked {
         let entries = [
             (self.is_declared, "a declaration"),
-            (self.order.is_some() || self.drain.is_some() || self.held_since.is_some() || self.is_retired, "an order"),
+            (
+                !self.orders.is_empty() || self.drain.is_some() || self.held_since.is_some() || self.is_retired,
+                "an order",
+            ),
             (self.is_cordoned, "a cordon"),
             (self.job.is_some(), "an uncleaned job"),
         ];
@@ -42,9 +46,13 @@ impl Ledger {
         open.map_or(Ok(()), |(_, entry)| Err(format!("is offered despite {entry}: {self:?}")))
     }
 
+    pub(super) fn is_held(&self) -> bool {
+        self.held_since.is_some()
+    }
+
     /// Returns `true` if the ledger has an entry that does not end by itself.
     pub(super) fn needs_operator(&self) -> bool {
-        self.is_declared || self.is_retired || self.is_cordoned || self.order.is_some() || self.drain.is_some()
+        self.is_declared || self.is_retired || self.is_cordoned || !self.orders.is_empty() || self.drain.is_some()
     }
 
     pub(super) fn declare(&mut self, epoch: Token, declared: Declaration) {
@@ -66,15 +74,15 @@ impl Ledger {
                 self.is_cordoned = true;
                 self.drain = (*then != TargetState::Ready).then_some((*then, reason));
             }
-            Operation::Maintain { .. } => self.order = Some(TargetState::Maintenance),
-            Operation::Retire { .. } => self.order = Some(TargetState::Retired),
+            Operation::Maintain { .. } => self.orders = vec![TargetState::Maintenance],
+            Operation::Retire { .. } => self.orders.push(TargetState::Retired),
             Operation::Hold { .. } => self.held_since = Some(now),
             Operation::Resume => {
                 self.revoke_orders(|_| true);
                 self.is_declared &= before != StateKind::Maintenance;
             }
-            // A departed worker returns with a cordon in place of these orders.
-            Operation::Depart { .. } => self.is_cordoned |= self.revoke_orders(|then| then != TargetState::Retired),
+            // A departed worker returns with a cordon in place of its Maintenance.
+            Operation::Depart { .. } => self.is_cordoned |= self.revoke_orders(|then| then == TargetState::Maintenance),
             Operation::OfLease { operation, .. } => self.record(operation, reason, before, now),
             Operation::Release | Operation::ConfirmStopped { .. } => {}
         }
@@ -82,10 +90,10 @@ impl Ledger {
 
     /// Removes the orders with a target that `is_revoked` selects. Returns `true` if there were any.
     pub(super) fn revoke_orders(&mut self, is_revoked: impl Fn(TargetState) -> bool) -> bool {
-        let order = self.order.take_if(|then| is_revoked(*then));
+        let orders = self.orders.extract_if(.., |then| is_revoked(*then)).count();
         let drain = self.drain.take_if(|(then, _)| is_revoked(*then));
         let hold = self.held_since.take_if(|_| is_revoked(TargetState::Held));
-        order.is_some() || drain.is_some() || hold.is_some()
+        orders > 0 || drain.is_some() || hold.is_some()
     }
 
     /// Checks and records a change of the worker's state.
@@ -98,7 +106,9 @@ impl Ledger {
             }
             Some(StateKind::Maintenance) => {
                 let completed = self.drain.take_if(|(_, reason)| moved.because.as_ref() == Some(reason));
-                self.order = completed.map(|(then, _)| then).or(self.order);
+                if let Some((then, _)) = completed {
+                    self.orders = vec![then];
+                }
                 self.shows_hold = moved.reason == Some(MaintenanceReason::Held);
             }
             Some(StateKind::Cleaning) if moved.step == Some(Step::Retry) && self.shows_hold => {
