@@ -96,6 +96,8 @@ fn open(world: &Fixture) -> Method {
         .bad(&field("labels"), invalid_labels())
         .bad(&field("annotations"), annotations)
         .bad(&field("job"), [99.into(), (-1).into()])
+        .bad(&field("resource"), [json!(long_string(257)), json!("a\n")])
+        .bad(&field("configured_pool"), [json!("pools/"), json!("pools/Not Valid")])
         .any("workers[].epoch", "one that is not the worker's is ignored")
 }
 
