@@ -53,8 +53,14 @@ impl AgentService {
         request: v1::OpenSessionRequest,
         deadline: Instant,
     ) -> Result<v1::OpenSessionResponse, Failure> {
-        let mut open = open_session_from_proto(&request)?;
-        let mut details = session_details_from_proto(&request)?;
+        let (mut open, mut details) = match (open_session_from_proto(&request), session_details_from_proto(&request)) {
+            (Err(mut violations), Err(mut more)) => {
+                more.0.retain(|violation| !violations.0.contains(violation));
+                violations.0.append(&mut more.0);
+                return Err(violations.into());
+            }
+            (open, details) => (open?, details?),
+        };
         let others = self.remove_unauthorized_workers(&mut open);
 
         // A pending change of pool only produces a warning, so it must not keep an agent out during an upgrade.
