@@ -202,6 +202,10 @@ fn reinstalled_host_with_fixed_names_rejoins_with_the_suggested_commands() -> Re
     host.until_readiness(&cluster, 503, "ALREADY_REGISTERED")?;
     follow_advice(&cluster, "`remuda worker release ci/w-1 ci/w-2`")?;
     follow_advice(&cluster, "retire --now ci/w-3")?;
+
+    // Freeing the name does not revoke the order for Maintenance.
+    cluster.types("until remuda worker list --state maintenance | grep ci/w-3; do sleep 0.1; done")?;
+    cluster.types("remuda worker resume ci/w-3")?;
     until_available(&cluster, 3)?;
     host.until_readiness(&cluster, 200, "workers ok")?;
     cluster.types("remuda needs")?;
