@@ -483,7 +483,7 @@ pub struct WorkerPresence {
 /// The details of those workers of a session that have any.
 pub type SessionDetails = BTreeMap<WorkerId, WorkerDetails>;
 
-/// What an agent reports about a worker in addition to its [`WorkerPresence`].
+/// The details that an agent reports about a worker in addition to its [`WorkerPresence`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerDetails {
     /// The name of the resource that a lease-only worker stands for, which is unique in the cluster.

@@ -1,4 +1,4 @@
-//! What a worker passes on when its record is removed or it stops standing for a named resource.
+//! Records the obligations that a worker passes on when it is removed or stops standing for a named resource.
 
 use std::sync::Arc;
 
