@@ -50,13 +50,15 @@ fn is_daemon(command: &Command) -> bool {
 /// `REMUDA_LOG_FORMAT=json` writes one JSON document per line.
 pub(crate) fn start_logging(command: &Command) -> Result<(), Failure> {
     let daemon = is_daemon(command);
-    let filter =
-        log_filter(std::env::var_os("REMUDA_LOG"), if daemon { DAEMON_LOG_FILTER } else { COMMAND_LOG_FILTER })?;
+    let filter = log_filter(
+        remuda_wire::variables::read("REMUDA_LOG"),
+        if daemon { DAEMON_LOG_FILTER } else { COMMAND_LOG_FILTER },
+    )?;
     let is_long_running = daemon || matches!(command, Command::Dev(_));
     init_subscriber(
         is_long_running,
         filter,
-        std::env::var("REMUDA_LOG_FORMAT").is_ok_and(|format| unquote(&format) == "json"),
+        remuda_wire::variables::read("REMUDA_LOG_FORMAT").is_some_and(|format| format == "json"),
     )
 }
 

@@ -53,7 +53,7 @@ pub(crate) async fn resolve_pool_or_worker(client: &Client, pool_arg: Option<&st
 }
 
 fn pool_from_env() -> Option<String> {
-    std::env::var(POOL_ENV_VAR).ok().filter(|pool| !pool.is_empty())
+    remuda_wire::variables::read_text(POOL_ENV_VAR)
 }
 
 /// Builds a hint for a pool that does not exist, saying where the name came from and which pools do exist.

@@ -18,6 +18,12 @@ pub(crate) fn take_variable_at_startup(name: &str) -> Option<OsString> {
     Some(value)
 }
 
+/// Sets an environment variable. Must be called before the process starts its first thread.
+pub(crate) fn set_variable_at_startup(name: &str, value: OsString) {
+    // SAFETY: There is no other thread yet that could access the environment.
+    unsafe { std::env::set_var(name, value) };
+}
+
 /// Returns `true` if this process ignores `signal`, as it does SIGHUP under `nohup`.
 pub(crate) fn is_signal_ignored(signal: i32) -> bool {
     let mut action = MaybeUninit::<libc::sigaction>::zeroed();

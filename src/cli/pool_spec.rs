@@ -49,7 +49,8 @@ pub(crate) fn parse_file(path: &Path, text: &str) -> Result<Vec<DesiredPool>, Ve
     let root = match DeTable::parse(text) {
         Ok(root) => root,
         Err(error) => {
-            parser.add_problem(error.span().map_or(0, |span| span.start), "TOML", error.message());
+            let message = remuda_daemon::settings::describe_syntax_error(text, &error);
+            parser.add_problem(error.span().map_or(0, |span| span.start), "TOML", message.as_str());
             return Err(parser.problems);
         }
     };

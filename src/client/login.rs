@@ -176,15 +176,14 @@ impl Login {
     }
 }
 
-/// Returns the value of an environment variable, or `None` if it is unset or empty. Surrounding quotes are removed,
-/// because `docker run --env-file` passes them through.
+/// Returns the value of an environment variable, or `None` if it is unset, empty or a list without entries.
 fn variable(name: &str) -> Option<String> {
-    let value = std::env::var_os(name)?.to_string_lossy().into_owned();
-    (!is_empty_list(&value)).then(|| value.trim().trim_matches(['"', '\'']).to_owned())
+    remuda_wire::variables::read_text(name).filter(|value| !is_empty_list(value))
 }
 
 fn logins_directory() -> Result<PathBuf, Error> {
-    let configured = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let configured =
+        remuda_wire::variables::read("XDG_CONFIG_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
     let default = || Some(std::env::home_dir().filter(|home| home.is_absolute())?.join(".config"));
     let directory = configured.or_else(default);
     let directory = directory.ok_or_else(|| Error::invalid("saved logins need HOME or XDG_CONFIG_HOME to be set"))?;

@@ -33,7 +33,7 @@ mod tests;
 mod validate;
 
 pub use form::{Check, Form, ListCheck};
-pub use problem::{ConfigError, Origin, Problem, line};
+pub use problem::{ConfigError, Origin, Problem, describe_syntax_error, line};
 pub use quotes::unquote;
 
 /// The definition of one setting in a schema.
@@ -202,7 +202,7 @@ impl Schema {
         let place = |at: usize| Origin::File { path: path.to_path_buf(), line: problem::line(text, at) };
         for error in &errors {
             let origin = place(error.span().map_or(0, |span| span.start));
-            problems.push(Problem { origin, key: "TOML".to_owned(), problem: error.message().to_owned() });
+            problems.push(Problem { origin, key: "TOML".to_owned(), problem: describe_syntax_error(text, error) });
         }
         // Skip validation after a syntax error, because the partially parsed file would cause misleading errors.
         if errors.is_empty() {
@@ -211,11 +211,11 @@ impl Schema {
         }
     }
 
-    /// Removes the quotes around the value of a variable or a flag.
+    /// Removes the whitespace and quotes around the value of a variable or a flag.
     fn unquote<'a>(&self, path: &str, text: &'a str) -> Result<&'a str, String> {
         match self.find(path) {
             Some(Key { form: Form::Path, .. }) => quotes::unquote_path(path, text),
-            _ => Ok(unquote(text)),
+            _ => Ok(unquote(text.trim())),
         }
     }
 

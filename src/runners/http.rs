@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use remuda_daemon::address::with_bracket_hint;
 use remuda_daemon::files;
-use remuda_daemon::settings::unquote;
 use reqwest::header::{AUTHORIZATION, HeaderValue, LOCATION, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde::de::DeserializeOwned;
@@ -87,9 +86,9 @@ impl CiToken {
     /// Loads the token from `file`, or from the environment variable named `variable` if no file is given. `flag` is
     /// the name of the file's command-line option, for error messages.
     pub(crate) fn load(file: Option<&Path>, flag: &str, variable: &str) -> Result<Self, Error> {
-        let token = match (file, std::env::var(variable).ok().filter(|text| !text.is_empty())) {
+        let token = match (file, remuda_wire::variables::read_text(variable)) {
             (Some(file), _) => Self::from_file(file, flag)?,
-            (None, Some(text)) => Self::Text(unquote(&text).to_owned()),
+            (None, Some(text)) => Self::Text(text),
             (None, None) => {
                 return Err(Error::usage(format!(
                     "give the CI server's token with {flag} or {variable}; --token-file is for Remuda's own access \

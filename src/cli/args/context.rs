@@ -68,7 +68,7 @@ impl Context {
 
     /// Returns `true` if no flag or variable names a cluster or an access token.
     pub(crate) fn has_default_connection(&self) -> bool {
-        let has_token = self.token_file.is_some() || std::env::var("REMUDA_TOKEN").is_ok_and(|token| !token.is_empty());
+        let has_token = self.token_file.is_some() || remuda_wire::variables::read("REMUDA_TOKEN").is_some();
         matches!(self.login, Ok(None)) && self.sources.has_default_endpoints && !has_token
     }
 
@@ -169,7 +169,7 @@ impl Context {
                 ("standard input", self.stdin_text("--token-file", path)?.to_owned())
             }
             Some(path) => return Ok(builder.token_file(path)),
-            None => ("REMUDA_TOKEN", std::env::var("REMUDA_TOKEN").unwrap_or_default()),
+            None => ("REMUDA_TOKEN", remuda_wire::variables::read_text("REMUDA_TOKEN").unwrap_or_default()),
         };
 
         if text.trim().is_empty() && self.token_file.is_none() {

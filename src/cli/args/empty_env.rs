@@ -1,11 +1,30 @@
-//! Treats empty environment variables as unset, because scripts and CI systems often set unknown values to the empty
-//! string.
+//! Prepares the environment variables that clap reads. Empty ones count as unset, because scripts and CI systems often
+//! set unknown values to the empty string.
 
 use std::ffi::{OsStr, OsString};
 
 use clap::Arg;
 use clap::builder::Resettable;
 use remuda_client::endpoints;
+
+/// The variables that provide the defaults of flags.
+const FLAG_VARIABLES: [&str; 7] = [
+    "REMUDA_CACERT",
+    "REMUDA_CLUSTER",
+    "REMUDA_ENDPOINTS",
+    "REMUDA_GIT",
+    "REMUDA_LEASE",
+    "REMUDA_OUTPUT",
+    "REMUDA_TOKEN_FILE",
+];
+
+/// Removes quotes and whitespace from the variables of flags. This changes the environment, because clap reads it
+/// directly, and must happen before the process starts its first thread.
+pub(super) fn clean_flag_variables() {
+    for name in FLAG_VARIABLES.into_iter().filter(|name| std::env::var_os(name).is_some()) {
+        crate::os::set_variable_at_startup(name, remuda_wire::variables::read(name).unwrap_or_default());
+    }
+}
 
 /// Makes `command` ignore the environment variables that are empty in this process.
 pub(super) fn ignore_empty_env(command: clap::Command) -> clap::Command {
@@ -36,6 +55,17 @@ mod tests {
 
     use super::*;
     use crate::args::Cli;
+
+    #[test]
+    fn the_variable_of_every_flag_is_cleaned() {
+        fn check(command: &clap::Command) {
+            for name in command.get_arguments().filter_map(Arg::get_env) {
+                assert!(FLAG_VARIABLES.iter().any(|listed| name == *listed), "{}", name.display());
+            }
+            command.get_subcommands().for_each(check);
+        }
+        check(&Cli::command());
+    }
 
     #[test]
     fn empty_variables_are_ignored_in_every_command() {

@@ -7,7 +7,7 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _};
 use remuda_daemon::escape;
 
-use super::empty_env::ignore_empty_env;
+use super::empty_env::{clean_flag_variables, ignore_empty_env};
 use super::{Cli, complete, help};
 use crate::commands::run;
 use crate::error::{self, Failure};
@@ -23,6 +23,7 @@ const MAX_ARGS_BEFORE_COMMAND: usize = 16;
 ///
 /// Empty environment variables count as unset, because CI systems and unit files often leave unknown values empty.
 pub(crate) fn parse() -> Result<Cli, ExitCode> {
+    clean_flag_variables();
     if let Some(status) = complete::handle_completion_request() {
         return Err(status);
     }

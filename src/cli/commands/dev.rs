@@ -268,7 +268,7 @@ fn welcome_message(args: &DevArgs, console: &str, jobs: &str, variables: &[Strin
 
 /// Returns the `REMUDA_ENDPOINTS` assignment that clients need, or `None` if they would already reach this cluster.
 fn endpoints_env_assignment(endpoints: &[String]) -> Option<String> {
-    let configured = std::env::var("REMUDA_ENDPOINTS").ok().filter(|configured| !configured.is_empty());
+    let configured = remuda_wire::variables::read_text("REMUDA_ENDPOINTS");
     let configured = configured.as_deref().unwrap_or(DEFAULT_ENDPOINTS);
     let found = endpoints.iter().any(|endpoint| configured.contains(endpoint));
     (!found).then(|| format!("REMUDA_ENDPOINTS={}", endpoints.join(",")))

@@ -97,6 +97,9 @@ impl Form {
                 list_value(texts, *check)
             }
             (Form::Table, DeValue::Table(table)) => return self.convert_table(table),
+            (Form::Number { .. } | Form::Flag, DeValue::String(text)) if self.parse(text).is_ok() => {
+                Err(format!("must be written without quotes, as {text}"))
+            }
             (_, other) => Err(format!("must be {}, not {}", self.expected_description(), describe_value(other))),
         };
         value.map_err(|problem| ValueError { at, problem })

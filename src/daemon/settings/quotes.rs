@@ -13,12 +13,16 @@ pub fn unquote(text: &str) -> &str {
     QUOTES.into_iter().find_map(inside).unwrap_or(text)
 }
 
-/// Removes the quotes around `text`, a file system path that was given as the value of the setting `key`.
+/// Removes the whitespace and quotes around `text`, a file system path that was given as the value of the setting `key`.
 ///
 /// Earlier releases took the quotes literally, and stored their data below a directory named `"`. Such a path is kept
 /// as it is, because a process that ignored it would start with no data.
 pub(super) fn unquote_path<'a>(key: &str, text: &'a str) -> Result<&'a str, String> {
-    if !text.starts_with(QUOTES) {
+    if !text.starts_with(QUOTES) && text.trim() == text {
+        return Ok(text);
+    }
+    if has_content(text) && !text.starts_with(QUOTES) {
+        tracing::warn!("{key}: using the path {text:?} with its whitespace, because data exists there");
         return Ok(text);
     }
     if has_content(text) {
@@ -28,7 +32,7 @@ pub(super) fn unquote_path<'a>(key: &str, text: &'a str) -> Result<&'a str, Stri
         );
         return Ok(text);
     }
-    let path = unquote(text);
+    let path = unquote(text.trim());
     if path.starts_with(QUOTES) {
         Err(format!("has a stray quote: write the path without quotes, not {text}"))
     } else {
@@ -42,6 +46,6 @@ fn has_content(path: &str) -> bool {
         Ok(mut entries) => entries.next().is_some(),
         Err(error) if error.kind() == ErrorKind::NotFound => false,
         // The working directory itself may be inaccessible, and then nothing was stored in it.
-        Err(_) => fs::symlink_metadata(path.split('/').next().unwrap_or(path)).is_ok(),
+        Err(_) => fs::symlink_metadata(path.split_inclusive('/').next().unwrap_or(path)).is_ok(),
     }
 }

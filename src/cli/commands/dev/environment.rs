@@ -42,8 +42,13 @@ pub(super) fn child_env_overrides(
             return Some((name, String::new()));
         }
         // Leave a non-numeric value alone, so that the child reports the error.
-        let first: u64 =
-            value.to_str().map(unquote).filter(|_| prefix == AGENT.prefix && key == "uids_from")?.parse().ok()?;
+        let first: u64 = value
+            .to_str()
+            .map(str::trim)
+            .map(unquote)
+            .filter(|_| prefix == AGENT.prefix && key == "uids_from")?
+            .parse()
+            .ok()?;
         let first = first.checked_add(u64::from(id.saturating_sub(1)) * UIDS_PER_AGENT)?;
         Some((name, first.to_string()))
     };

@@ -13,6 +13,7 @@ use opentelemetry_proto::tonic::common::v1::InstrumentationScope;
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::transform::common::tonic::Attributes;
 use prost::Message as _;
+use remuda_wire::variables;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, RETRY_AFTER};
 use reqwest::{Certificate, Client, Response, Url};
 
@@ -41,12 +42,12 @@ impl Collector {
     /// specification.
     pub(super) fn from_environment() -> Result<Self, String> {
         let protocol = otlp_variable("PROTOCOL");
-        if read(&protocol).is_some_and(|value| value != "http/protobuf") {
+        if variables::read_text(&protocol).is_some_and(|value| value != "http/protobuf") {
             return Err(format!("{protocol} must be http/protobuf: use the collector's HTTP port, usually 4318"));
         }
 
         let endpoint = otlp_variable("ENDPOINT");
-        let url = Url::parse(read(&endpoint).as_deref().unwrap_or("http://localhost:4318")).ok();
+        let url = Url::parse(variables::read_text(&endpoint).as_deref().unwrap_or("http://localhost:4318")).ok();
         let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
         let mut url = url.ok_or_else(|| format!("{endpoint} must be a URL that starts with http:// or https://"))?;
         if endpoint == "OTEL_EXPORTER_OTLP_ENDPOINT" {
@@ -54,7 +55,7 @@ impl Collector {
         }
 
         let mut resource = read_pairs("OTEL_RESOURCE_ATTRIBUTES")?;
-        let service = read("OTEL_SERVICE_NAME").or_else(|| resource.remove("service.name"));
+        let service = variables::read_text("OTEL_SERVICE_NAME").or_else(|| resource.remove("service.name"));
         resource.insert("service.name".to_owned(), service.unwrap_or_else(|| "remuda".to_owned()));
         let attributes = Attributes::from(resource.into_iter().map(|(key, value)| KeyValue::new(key, value))).0;
 
@@ -147,7 +148,7 @@ fn http_client(url: &Url) -> Result<Client, String> {
     }
 
     let variable = otlp_variable("CERTIFICATE");
-    if let Some(path) = read(&variable) {
+    if let Some(path) = variables::read_text(&variable) {
         let pem = std::fs::read(&path).map_err(|error| format!("{variable}: cannot read {path}: {error}"))?;
         let trusted = Certificate::from_pem_bundle(&pem).ok().filter(|trusted| !trusted.is_empty());
         builder = builder.tls_certs_only(trusted.ok_or_else(|| format!("{variable}: {path} has no PEM certificate"))?);
@@ -165,16 +166,11 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 /// Returns the name of the variable for an exporter setting, preferring the one for traces if that is set.
 fn otlp_variable(setting: &str) -> String {
     let specific = format!("OTEL_EXPORTER_OTLP_TRACES_{setting}");
-    if read(&specific).is_some() { specific } else { format!("OTEL_EXPORTER_OTLP_{setting}") }
-}
-
-/// Returns a variable's value, or `None` if it is unset or empty.
-fn read(variable: &str) -> Option<String> {
-    Some(std::env::var_os(variable)?.to_string_lossy().trim().to_owned()).filter(|value| !value.is_empty())
+    if variables::read_text(&specific).is_some() { specific } else { format!("OTEL_EXPORTER_OTLP_{setting}") }
 }
 
 fn read_number(variable: &str, default: u32) -> Result<u32, String> {
-    let number = read(variable).map_or(Ok(default), |value| value.parse().map(NonZeroU32::get));
+    let number = variables::read_text(variable).map_or(Ok(default), |value| value.parse().map(NonZeroU32::get));
     number.map_err(|_| format!("{variable} must be a whole number from 1 to {}, without a unit", u32::MAX))
 }
 
@@ -187,6 +183,7 @@ fn read_pairs(variable: &str) -> Result<BTreeMap<String, String>, String> {
             percent_encoding::percent_decode_str(value.trim()).decode_utf8().ok()?.into_owned(),
         ))
     };
-    let pairs: Option<_> = read(variable).unwrap_or_default().split_terminator(',').map(parse).collect();
+    let pairs: Option<_> =
+        variables::read_text(variable).unwrap_or_default().split_terminator(',').map(parse).collect();
     pairs.ok_or_else(|| format!("{variable} must have the form KEY=VALUE,KEY=VALUE"))
 }

@@ -50,7 +50,7 @@ impl TraceParent {
         if let Some(label) = labels.get(PARENT_LABEL) {
             return Ok(Self::parse(label));
         }
-        let variable = std::env::var("TRACEPARENT").ok().filter(|_| labels.len() <= MAX_OTHER_LABELS);
+        let variable = remuda_wire::variables::read_text("TRACEPARENT").filter(|_| labels.len() <= MAX_OTHER_LABELS);
         let parent = variable.as_deref().and_then(Self::parse);
         label_arguments.extend(parent.map(|parent| format!("{PARENT_LABEL}={}", parent.encode())));
         Ok(parent)
@@ -91,7 +91,7 @@ impl JobTrace {
         let lease =
             TraceParent { trace: self.trace_id(), span: self.span_id(LEASE_SPAN), is_sampled: self.is_sampled() };
         env.entry("TRACEPARENT".to_owned()).or_insert_with(|| lease.encode());
-        if let Some(state) = self.parent.and(std::env::var("TRACESTATE").ok()) {
+        if let Some(state) = self.parent.and(remuda_wire::variables::read_text("TRACESTATE")) {
             env.entry("TRACESTATE".to_owned()).or_insert(state);
         }
     }

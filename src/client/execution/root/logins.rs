@@ -48,7 +48,7 @@ impl RegistryLogin {
     pub fn stored_for(image: &ImageName) -> Result<Self, Error> {
         Self::stored_in_environment(image, |name| match name {
             "HOME" => std::env::home_dir(),
-            name => std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from),
+            name => remuda_wire::variables::read(name).map(PathBuf::from),
         })
     }
 

@@ -4,7 +4,6 @@ A login is used only when it is selected by name, and its token is never combine
 """
 
 import json
-import os
 import re
 import ssl
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from pathlib import Path
 from remuda._endpoints import split
 from remuda._tls import Trust
 from remuda._token import Token
+from remuda._variables import read_variable
 from remuda.errors import Error, invalid
 
 NAME = re.compile(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -65,16 +65,16 @@ def select_login(cluster: str | None, *, has_endpoints: bool, has_credentials: b
 
 
 def _variable(name: str) -> str:
-    """Return a variable's value without the quotes that `docker run --env-file` keeps, or "" if it is empty."""
-    value = os.environ.get(name, "")
-    return value.strip().strip("\"'") if split(value) else ""
+    """Return a variable's value, or "" if it is a list without entries."""
+    value = read_variable(name)
+    return value if split(value) else ""
 
 
 def _load(name: str) -> Login:
     if not NAME.fullmatch(name):
         # The name is not repeated, because it may be a secret that was passed by mistake.
         raise invalid("a cluster's name must be 1 to 63 lowercase letters, digits and dashes, such as prod")
-    configured = Path(os.environ.get("XDG_CONFIG_HOME", ""))
+    configured = Path(read_variable("XDG_CONFIG_HOME"))
     directory = (configured if configured.is_absolute() else Path("~/.config").expanduser()) / "remuda" / "clusters"
     path = directory / f"{name}.json"
     try:

@@ -10,6 +10,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from remuda._variables import read_variable
 from remuda.errors import invalid
 
 DOCKER_HUB = "docker.io"
@@ -39,7 +40,7 @@ def find_login(registry: str, repository: str) -> tuple[str, str]:
 
     # The login for the narrowest namespace wins, whichever file has it.
     files = sorted(default_files(), key=namespace_length, reverse=True)
-    if given := os.environ.get("REGISTRY_AUTH_FILE"):
+    if given := read_variable("REGISTRY_AUTH_FILE"):
         files.insert(0, Path(given))
     # Unlike `Path.exists`, this does not raise an exception for a file in another user's directory.
     for file in filter(os.path.exists, files):
@@ -55,11 +56,11 @@ def find_login(registry: str, repository: str) -> tuple[str, str]:
 
 def default_files() -> list[Path]:
     """Return the files in which Docker and Podman keep logins, in the order of their precedence."""
-    runtime = os.environ.get("XDG_RUNTIME_DIR")
+    runtime = read_variable("XDG_RUNTIME_DIR")
     return [
-        Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json",
+        Path(read_variable("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json",
         (Path(runtime, "containers") if runtime else Path("/run/containers", str(os.getuid()))) / "auth.json",
-        Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "containers/auth.json",
+        Path(read_variable("XDG_CONFIG_HOME") or Path.home() / ".config") / "containers/auth.json",
         Path.home() / LEGACY_FILE,
     ]
 

@@ -29,6 +29,7 @@ from remuda._process import Process
 from remuda._reach import replace_unreachable_workers, return_unused
 from remuda._return_by_job import return_by_job
 from remuda._token import Token
+from remuda._variables import read_variable
 from remuda._worker import Outcome, Worker, Workers
 from remuda.agent.v1.execution_pb2 import PrepareRootRequest
 from remuda.errors import Error, invalid
@@ -127,11 +128,11 @@ class Client:
             self._recreate = partial(type(self), cluster=login.name, fixed=fixed, holder=holder)
             return
         if not (token or token_file):
-            token, token_file = os.environ.get("REMUDA_TOKEN", "").strip(), os.environ.get("REMUDA_TOKEN_FILE")
-        from_environment = os.environ.get("REMUDA_ENDPOINTS", "")
+            token, token_file = read_variable("REMUDA_TOKEN"), read_variable("REMUDA_TOKEN_FILE") or None
+        from_environment = read_variable("REMUDA_ENDPOINTS")
         # A variable that lists no endpoint counts as unset, such as `$A,$B` when both are empty.
         value = endpoints or (from_environment if split(from_environment) else ENDPOINTS)
-        ca = ca or os.environ.get("REMUDA_CACERT")
+        ca = ca or read_variable("REMUDA_CACERT") or None
         endpoint_list = [value] if isinstance(value, str) else list(value)
         self._cluster = Cluster(endpoint_list, fixed=fixed, ca=ca, token=Token(token, token_file))
         self._recreate = partial(
