@@ -25,9 +25,14 @@ use wait::{BegunReturn, Holder};
 pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&user_at_host());
     let begun = match job_without_lease_file(&args) {
-        Some((worker, job)) => return_by_job(&client, worker, job, &args).await?,
-        None => return_from_lease_file(&client, &args).await?,
+        Some((worker, job)) => return_by_job(&client, worker, job, &args).await,
+        None => return_from_lease_file(&client, &args).await,
     };
+    if begun.is_err() && args.epoch.is_some_and(lease_file::may_be_rounded) {
+        print_note("remuda: a JSON tool may have rounded --epoch; `remuda jobs NAME -o json` has it as a string");
+    }
+    let begun = begun?;
+
     if let Some(status) = args.exit_code.filter(|status| u8::try_from(*status).is_err()) {
         print_note(format_args!("remuda: status {status} is above 255, so it counts as a failure without a number"));
     }
@@ -54,12 +59,24 @@ fn describe_mismatch(key: &LeaseKey, args: &ReturnArgs) -> Option<String> {
     if args.job.as_ref().is_some_and(|job| job != key.job.as_str()) {
         return Some(format!("belongs to another job, {}", key.job));
     }
-    args.epoch.is_some_and(|epoch| epoch != key.epoch).then(|| format!("has another epoch, {}", key.epoch))
+
+    // A file that the caller has named identifies the lease by its secret, so an epoch from that file may be rounded.
+    let is_file_given = args.held.file.lease_file.is_some();
+    let matches = |epoch| epoch == key.epoch || (is_file_given && lease_file::is_same_or_rounded(epoch, key.epoch));
+    args.epoch.is_some_and(|epoch| !matches(epoch)).then(|| format!("has another epoch, {}", key.epoch))
 }
 
 async fn return_by_job(client: &Client, worker: &str, job: &str, args: &ReturnArgs) -> Result<BegunReturn, Failure> {
     let worker = names::resolve_worker(client, worker).await?;
-    let returned = client.return_worker_by_job(&worker, &job.parse()?, return_options(args)).await?;
+    let returned = match client.return_worker_by_job(&worker, &job.parse()?, return_options(args)).await {
+        // Scripts for 0.3.0 rely on the statuses of a missing lease file and of another job's.
+        Err(WorkerReturnError::Refused(error)) if error.code() == Code::Unimplemented => {
+            print_note("remuda: this cluster runs an earlier release, so a return needs the job's lease file");
+            return return_from_lease_file(client, args).await;
+        }
+        returned => returned?,
+    };
+
     if returned.already_returned {
         print_note(format_args!("remuda: the worker of {job} had already been returned"));
     }

@@ -26,7 +26,7 @@ use std::time::Duration;
 use remuda_client::{LeaseKey, Secret, WorkerId};
 use remuda_daemon::atomic_file::{Durability, folder_of};
 use remuda_daemon::files;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::Failure;
 use crate::names;
@@ -51,11 +51,37 @@ const ARCHIVE_RETENTION: Duration = Duration::from_secs(31 * 24 * 3_600);
 pub(crate) struct LeaseFileContent {
     worker: String,
     job: String,
+    #[serde(deserialize_with = "deserialize_integer")]
     epoch: u64,
     /// The lease secret in hexadecimal.
     secret: String,
+    #[serde(deserialize_with = "deserialize_integer")]
     granted_revision: u64,
     execution_endpoint: String,
+}
+
+/// Reads an integer as JSON tools may have rewritten it: as a string, or in floating-point notation. It is always written
+/// as a number, which earlier releases require.
+fn deserialize_integer<'de, D: Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
+    let digits = match serde_json::Value::deserialize(input)? {
+        serde_json::Value::String(text) => text,
+        value if value.is_f64() => value.as_f64().unwrap_or_default().to_string(),
+        value => value.to_string(),
+    };
+    digits.parse().map_err(|_| serde::de::Error::custom("expected a whole number"))
+}
+
+/// Returns `true` if `epoch` looks as if a JSON tool had passed it through a floating-point number. Tools print such a
+/// number either exactly or with at most 17 digits. About one true epoch in 70 looks the same.
+pub(crate) fn may_be_rounded(epoch: u64) -> bool {
+    epoch >= 1 << 60 && (epoch.is_multiple_of(256) || epoch.is_multiple_of(100))
+}
+
+/// Returns `true` if `given` is the epoch `exact`, or what a JSON tool may have made of it.
+pub(crate) fn is_same_or_rounded(given: u64, exact: u64) -> bool {
+    /// The distance between neighboring floating-point numbers of this size, at most.
+    const MAX_ROUNDING_ERROR: u64 = 2048;
+    given == exact || (may_be_rounded(given) && given.abs_diff(exact) <= MAX_ROUNDING_ERROR)
 }
 
 impl LeaseFileContent {
@@ -86,7 +112,7 @@ impl LeaseFileContent {
 
 /// Returns the default directory for lease files.
 pub(crate) fn default_directory() -> Result<PathBuf, Failure> {
-    let state = std::env::var_os("XDG_STATE_HOME").filter(|directory| !directory.is_empty()).map(PathBuf::from);
+    let state = remuda_wire::variables::read("XDG_STATE_HOME").map(PathBuf::from);
     // If HOME is not set, as in a systemd unit, the home directory comes from the user database.
     let home = || std::env::home_dir().filter(|home| home.is_absolute());
     let state = state.or_else(|| home().map(|home| home.join(".local/state")));
@@ -322,7 +348,8 @@ pub(crate) fn remove_or_archive(path: &Path, key: &LeaseKey) {
     }
 }
 
-fn archive_directory() -> Option<PathBuf> {
+/// Returns the directory for the records of ended and detached jobs, whose files are deleted after a month.
+pub(crate) fn archive_directory() -> Option<PathBuf> {
     Some(default_directory().ok()?.with_file_name("jobs"))
 }
 
@@ -339,7 +366,7 @@ fn archive(path: &Path, key: &LeaseKey) -> Option<()> {
     fs::rename(path, jobs.join(format!("{}.json", key.epoch))).ok()
 }
 
-fn file_age(found: &fs::Metadata) -> Duration {
+pub(crate) fn file_age(found: &fs::Metadata) -> Duration {
     found.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
 }
 

@@ -20,6 +20,7 @@ use tonic::Code;
 
 use crate::error::Failure;
 use crate::output::formatting;
+use crate::output::streams::print_note;
 use crate::state::lease_file::{self, StoredLease};
 
 /// The timeout for checking that an explicitly given lease file belongs to the target cluster. If the check times out,
@@ -28,6 +29,8 @@ const EXPLICIT_FILE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for checking that a stored lease belongs to the target cluster before it is renewed or returned. It
 /// matches the timeout of the return itself.
 const RENEW_OR_RETURN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for looking up an epoch that may have been rounded. It allows for a change of leader.
+const EXACT_EPOCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The purpose for which a lease is looked up, which determines the leases that are considered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +61,11 @@ pub(crate) async fn find_lease(
     purpose: LeaseLookupPurpose,
 ) -> Result<(PathBuf, LeaseKey), Failure> {
     if let Some(path) = file {
-        let key = lease_file::read_for_worker(path, worker)?;
+        let mut key = lease_file::read_for_worker(path, worker)?;
+        if lease_file::may_be_rounded(key.epoch) {
+            key.epoch = find_exact_epoch(client, &key).await.unwrap_or(key.epoch);
+        }
+
         return match belongs_to_cluster(client, &key, CallOptions::within(EXPLICIT_FILE_CHECK_TIMEOUT)).await {
             Ok(false) => Err(lease_not_in_cluster_error(path, &key)),
             Ok(true) | Err(_) => Ok((path.to_owned(), key)),
@@ -95,6 +102,25 @@ pub(crate) async fn find_lease(
             Err(Failure::usage(format!("you hold several workers, so name one: {}", format_worker_names(&candidates))))
         }
     }
+}
+
+/// Returns the true epoch of a lease whose file has passed through a JSON tool that rounds large numbers. Returns `None`
+/// unless the worker's current lease has another epoch and accepts the file's secret.
+async fn find_exact_epoch(client: &Client, key: &LeaseKey) -> Option<u64> {
+    let request = GetLeaseRequest { worker: key.worker.to_string(), read: None };
+    let response = client.request_with(CallOptions::within(EXACT_EPOCH_TIMEOUT), request).await.ok()?.answer;
+    let epoch = response.lease?.epoch;
+    let is_own_cluster = key.secret.is_for_cluster(&response.header?.cluster_id);
+    if epoch == key.epoch || !is_own_cluster || !lease_file::is_same_or_rounded(key.epoch, epoch) {
+        return None;
+    }
+
+    let renewed = client.renew(&LeaseKey { epoch, ..key.clone() }, None).await.ok()?;
+    let is_accepted = renewed.refused.is_empty() || renewed.interrupted;
+    if is_accepted {
+        print_note(format_args!("remuda: a JSON tool has rounded the lease's epoch, which is really {epoch}"));
+    }
+    is_accepted.then_some(epoch)
 }
 
 /// Returns `true` if a lease belongs to the cluster that `client` is connected to.
