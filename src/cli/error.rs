@@ -321,6 +321,7 @@ fn exit_status_for_call(error: &Error) -> u8 {
     match error.code() {
         // The status code of a transport error comes from a proxy or the connection, so ignore it.
         _ if error.is(reason::TRANSPORT) && error.outcome() == Outcome::Unknown => EXIT_OUTCOME_UNKNOWN,
+        _ if error.is(reasons::TOO_MANY_POOLS.name) => EXIT_NO_CAPACITY,
         Code::NotFound => EXIT_NOT_FOUND,
         Code::AlreadyExists | Code::FailedPrecondition | Code::Aborted | Code::OutOfRange => EXIT_CONFLICT,
         Code::ResourceExhausted => EXIT_NO_CAPACITY,
@@ -364,6 +365,13 @@ impl From<WorkerReturnError> for Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_limit_of_pools_has_the_status_of_other_limits() {
+        let reason = reasons::TOO_MANY_POOLS;
+        let error = Error::local(reason.name, reason.code, Outcome::Absent, reason.meaning);
+        assert_eq!(Failure::from(error).status(), EXIT_NO_CAPACITY);
+    }
 
     #[test]
     fn statuses_follow_from_code_and_outcome() {

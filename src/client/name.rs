@@ -44,7 +44,7 @@ impl fmt::Display for WorkerId {
     }
 }
 
-/// The id of a job. The client chooses it, and it has 1 to 128 characters.
+/// The id of a job. The client chooses it, and a cluster accepts 1 to 128 bytes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId(String);
 

@@ -36,6 +36,9 @@ const PEER_NAME_SYNTAX: Form = Form::Text(|text| {
 /// a comma.
 const MEMBER_LIST_SYNTAX: Form = Form::List { between: &[' '], check: |list| parse_member_list(list).map(|_| ()) };
 
+/// The maximum number of voters. More would slow down each write, and seven already tolerate three failures.
+pub(crate) const MAX_VOTERS: usize = 7;
+
 /// The syntax of a setting that holds a comma-separated list of host names without ports.
 const HOST_LIST_SYNTAX: Form = Form::List {
     between: &[','],
@@ -369,6 +372,16 @@ impl ServerConfig {
                 found.push(("advertise.peer", problem.to_owned()));
             }
             Some(_) | None => {}
+        }
+
+        // Earlier releases formed larger clusters, and their replicas must still start.
+        if self.cluster.len() > MAX_VOTERS && self.bootstrap && !self.data_dir.join("replica").exists() {
+            let problem = format!(
+                "lists {} replicas, but a new cluster can have {MAX_VOTERS}; to join an existing one, set `bootstrap = \
+                 false`",
+                self.cluster.len()
+            );
+            found.push(("cluster", problem));
         }
 
         let mut peers: Vec<&str> = self.cluster.values().map(|member| member.peer.as_str()).collect();

@@ -196,7 +196,8 @@ impl PoolMetrics {
                 self.suspended.get_or_create_owned(&pool_name).set(saturating_i64(suspended));
                 self.outage.get_or_create_owned(&pool_name).set(state.pool_outage(&pool.id).is_some().into());
                 if let Some(statistics) = state.statistics(&pool.id) {
-                    self.statistics.add_pool(&pool_name, statistics);
+                    let has_workers = counts.by_state.iter().any(|count| *count > 0);
+                    self.statistics.add_pool(&pool_name, statistics, has_workers);
                 }
                 self.refresh_team_gauges(state, pool, &pool_name);
                 self.refresh_host_gauges(state, pool, &pool_name);

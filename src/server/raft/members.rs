@@ -37,8 +37,7 @@ mod limits {
     /// How long a member must be unresponsive before an empty replica automatically replaces it. This allows for a disk
     /// that is mounted late.
     pub(super) const AUTO_REPLACE_DELAY: Duration = Duration::from_secs(10);
-    /// The maximum number of voters. More would slow down each write, and seven already tolerate three failures.
-    pub(super) const MAX_VOTERS: usize = 7;
+    pub(super) use crate::config::MAX_VOTERS;
 }
 
 /// The leader's view of one member's health and replication progress.

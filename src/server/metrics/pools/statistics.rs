@@ -60,7 +60,7 @@ impl StatisticsMetrics {
     pub(super) fn create_empty_series(&self) {
         let mut statistics = Statistics::default();
         statistics.took.count(Millis(0));
-        self.add_pool(&PoolLabel::default(), &statistics);
+        self.add_pool(&PoolLabel::default(), &statistics, true);
     }
 
     pub(super) fn clear(&self) {
@@ -73,8 +73,9 @@ impl StatisticsMetrics {
     }
 
     /// Exports a pool's `statistics`. The pool must have no series yet. Counters are created even if they are zero, so
-    /// that Prometheus sees the first failure as an increase.
-    pub(super) fn add_pool(&self, pool: &PoolLabel, statistics: &Statistics) {
+    /// that Prometheus sees the first failure as an increase. The large histogram is left out until the pool has had
+    /// a lease or `has_workers`.
+    pub(super) fn add_pool(&self, pool: &PoolLabel, statistics: &Statistics, has_workers: bool) {
         let labels = |name, value: &str| [("pool", pool.pool.clone()), (name, value.to_owned())];
 
         for (family, result, count) in [
@@ -88,7 +89,9 @@ impl StatisticsMetrics {
         self.leases.get_or_create(pool).inc_by(statistics.leases);
         self.leases_reused.get_or_create(pool).inc_by(statistics.leases_reused);
 
-        self.return_seconds.get_or_create(pool).0.lock().clone_from(&statistics.took);
+        if has_workers || statistics.leases > 0 {
+            self.return_seconds.get_or_create(pool).0.lock().clone_from(&statistics.took);
+        }
         for (statistic, permille) in [("p50", 500), ("p99", 990), ("max", 1_000)] {
             if let Some(latency) = statistics.took.permille(permille) {
                 self.return_latency.get_or_create(&labels("statistic", statistic)).set(millis_to_seconds(latency));
