@@ -62,6 +62,7 @@ mod claim;
 mod close_lease;
 pub(crate) mod commands;
 mod consumer;
+mod deadlines;
 pub(crate) mod executions;
 pub(crate) mod finished;
 mod follower;
@@ -84,6 +85,7 @@ use spec::ExecutionSpec;
 
 pub use changes::Changes;
 pub(crate) use close_lease::{close_lease, is_lease_closed};
+pub use deadlines::TimeLimit;
 pub use executions::remove_output;
 pub(crate) use interruption::mark_running_commands_interrupted;
 pub use out_of_memory::OutOfMemory;
@@ -155,6 +157,8 @@ pub struct JobSpec {
     /// The value of `REMUDA_VISIT`, which identifies the command's processes if it is run by a visitor: an account that
     /// may access the job without holding its lease.
     pub visit: Option<String>,
+    /// How long the command may run, or `None` if only its lease limits it.
+    pub time_limit: Option<TimeLimit>,
 }
 
 /// The environment variable that identifies the processes started by a visitor, which is an account that may access a
@@ -226,6 +230,12 @@ pub struct Exit {
     /// The CPU time of the whole job when the command ended, or of the command alone if the job has no cgroup.
     #[serde(default)]
     pub cpu_time: Option<Duration>,
+    /// Whether a background process still had the command's output open when the supervisor stopped waiting for it.
+    #[serde(default)]
+    pub output_left_open: bool,
+    /// The command's timeout, if it was stopped for exceeding it.
+    #[serde(default)]
+    pub exceeded_timeout: Option<Duration>,
 }
 
 /// The record of the supervisor process that is responsible for a command, stored as `lease.json`.

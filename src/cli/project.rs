@@ -209,6 +209,9 @@ impl Project {
         if text.contains('\0') {
             return Err(Failure::usage(format!("{}: must be UTF-8, but appears to be UTF-16 or binary", shown(&name))));
         }
+
+        // Carriage returns can be the only line ends. As part of a pattern, they would silently exclude nothing.
+        let text = if text.trim_end().contains('\n') { text } else { text.replace('\r', "\n") };
         if let Some((line, why)) = rules.add(directory, &text).first() {
             return Err(Failure::usage(format!("{}:{line}: {why}", shown(&name))));
         }
@@ -300,10 +303,15 @@ fn as_path(bytes: &[u8]) -> &Path {
 
 /// Returns the directory that caches file hashes between runs, or `None` if it cannot be created.
 fn cache_directory() -> Option<PathBuf> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|cache| cache.is_absolute());
+    let cache = remuda_wire::variables::read("XDG_CACHE_HOME").map(PathBuf::from).filter(|cache| cache.is_absolute());
     let cache = cache.or_else(|| Some(std::env::home_dir().filter(|home| home.is_absolute())?.join(".cache")))?;
     let directory = cache.join("remuda/projects");
     fs::create_dir_all(&directory).ok().map(|()| directory)
+}
+
+/// Returns the file that lists what fetches have written into `directory`, or `None` if there is nowhere to store it.
+pub(crate) fn fetch_history_file(directory: &Path) -> Option<PathBuf> {
+    Some(cache_directory()?.join(format!("{}.fetched", &directory_id(directory).to_hex()[..32])))
 }
 
 /// Returns this user's secret key, with which a worker signs its list of the project's files so that tampering is

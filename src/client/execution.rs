@@ -102,6 +102,7 @@ pub struct Execution {
     terminal: Option<TerminalSize>,
     directory: String,
     no_cache: bool,
+    timeout: Option<Duration>,
 }
 
 /// The agent's endpoint and the channel to it. There is no channel while the agent is disconnected from the cluster.
@@ -137,6 +138,7 @@ impl Client {
             terminal: None,
             directory: String::new(),
             no_cache: false,
+            timeout: None,
         })
     }
 
@@ -182,6 +184,20 @@ impl Execution {
     #[must_use]
     pub fn without_cache(self, no_cache: bool) -> Self {
         Self { no_cache, ..self }
+    }
+
+    /// Makes the agent stop the command once it has run for `timeout`. The command's exit status is then 124, and has
+    /// `exceeded_timeout` set.
+    ///
+    /// # Errors
+    /// Returns `AGENT_TOO_OLD` if the agent would ignore the timeout. Also fails if the agent does not respond.
+    pub async fn with_timeout(self, timeout: Duration) -> Result<Self, Error> {
+        if self.client.logs(&self.key)?.commands().await?.supports_timeout {
+            return Ok(Self { timeout: Some(timeout), ..self });
+        }
+
+        let message = format!("the agent of {} runs an earlier release, which has no timeouts", self.key.worker);
+        Err(Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
     }
 
     /// Sets how long to wait for an unreachable agent. The default is [`DEFAULT_AGENT_TIMEOUT`].
@@ -288,6 +304,7 @@ impl Execution {
             terminal,
             folder: self.directory.clone(),
             no_cache: self.no_cache,
+            timeout: self.timeout.and_then(|timeout| timeout.try_into().ok()),
             ..Default::default()
         }
     }

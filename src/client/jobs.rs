@@ -89,6 +89,7 @@ impl Client {
 pub struct Logs {
     key: LeaseKey,
     agent: OutputServiceClient<Channel>,
+    will_confirm: bool,
 }
 
 impl Logs {
@@ -105,7 +106,35 @@ impl Logs {
         if key.execution_endpoint.is_empty() {
             return Err(unreachable_error(&format!("the agent of {} is not connected to the cluster", key.worker)));
         }
-        Ok(Self { key: key.clone(), agent: OutputServiceClient::new(channel(&key.execution_endpoint)?) })
+        Ok(Self {
+            key: key.clone(),
+            agent: OutputServiceClient::new(channel(&key.execution_endpoint)?),
+            will_confirm: false,
+        })
+    }
+
+    /// Keeps a detached job unread, and therefore on its host, until you call [`Logs::confirm_stored`]. Without this
+    /// option, the job counts as read an hour after you have read it to the end.
+    #[must_use]
+    pub fn with_confirmation(self) -> Self {
+        Self { will_confirm: true, ..self }
+    }
+
+    /// Tells the agent that all output of the command `id` has been stored. If that command is a detached job's last,
+    /// the job counts as read, and a managed host may be deleted.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Logs::commands`].
+    pub async fn confirm_stored(&self, id: &str) -> Result<(), Error> {
+        let request = ReadOutputRequest {
+            lease: Some(lease_proof(&self.key)),
+            id: id.to_owned(),
+            stdout_offset: u64::MAX,
+            stderr_offset: u64::MAX,
+            stored: Some(true),
+            ..ReadOutputRequest::default()
+        };
+        self.await_response(self.agent.clone().read_output(request)).await.map(drop)
     }
 
     /// Lists the job's commands.
@@ -161,6 +190,7 @@ impl Logs {
             stderr_offset,
             wait,
             ordered,
+            stored: self.will_confirm.then_some(false),
         }))
         .await
     }

@@ -7,6 +7,7 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, UNIX_EPOCH};
 
 use remuda_daemon::log;
 use rustix::event::{PollFd, PollFlags};
@@ -19,6 +20,9 @@ use super::{Report, Sender, Target, limits, pattern, project, receive};
 /// The environment variable that limits the compressed size, in bytes, of the result files that are kept for a detached
 /// (background) job.
 pub const RESULTS_LIMIT_VARIABLE: &str = "REMUDA_RESULTS_BYTES";
+/// The environment variable that says when the job started, in nanoseconds since the Unix epoch. Older result files are
+/// left over from other jobs.
+pub const JOB_START_VARIABLE: &str = "REMUDA_JOB_START_NANOS";
 
 /// The kind and direction of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +77,10 @@ pub fn run(task: Task, paths: &[OsString]) -> ExitCode {
         Task::Project => receive_project(&mut report),
         Task::Results => {
             let limit = std::env::var(RESULTS_LIMIT_VARIABLE).ok().and_then(|bytes| bytes.parse().ok());
-            raw_stdout().and_then(|to| project::send_results(&project_location(), paths, limit, to, &mut report))
+            let nanos = std::env::var(JOB_START_VARIABLE).ok().and_then(|nanos| nanos.parse().ok());
+            let job_start = UNIX_EPOCH + Duration::from_nanos(nanos.unwrap_or(0));
+            raw_stdout()
+                .and_then(|to| project::send_results(&project_location(), job_start, paths, limit, to, &mut report))
         }
     };
     if let Err(error) = &result

@@ -18,6 +18,7 @@
 //!   files.
 //! * A file that cannot be copied is reported, and does not prevent other files from being copied.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::io;
@@ -39,7 +40,7 @@ mod stage;
 mod tests;
 
 pub use helper::Task;
-pub use helper::{RESULTS_LIMIT_VARIABLE, decode_argument, encode_argument, run};
+pub use helper::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE, decode_argument, encode_argument, run};
 pub use os::enlarge_pipe;
 pub use place::copy_content;
 pub use receive::{Target, receive, receive_into};
@@ -59,6 +60,9 @@ mod limits {
     pub(super) const MAX_MEMORY_PAGE_BYTES: u64 = 64 << 10;
     /// The maximum number of characters of a path to show in a message. Longer paths are shortened in the middle.
     pub(super) const MAX_DISPLAYED_PATH_CHARS: usize = 200;
+    /// The maximum number of files that are named with the same warning. More would push the job's output off the
+    /// screen.
+    pub(super) const MAX_REPEATED_WARNINGS: usize = 20;
     /// The buffer size of the pipes to and from the process that copies files on the worker. It is large enough that
     /// the two sides rarely wait for each other.
     pub(super) const PIPE_BUFFER_BYTES: usize = 1 << 20;
@@ -100,6 +104,16 @@ impl Report {
     /// Reports a warning about a file, which does not count as a failure.
     fn warn(&mut self, path: &Path, message: impl Display) {
         (self.say)(format!("{}: {message}", shown(path)));
+    }
+
+    /// Reports the same warning about each of these files, in order. If there are many, the rest are only counted.
+    fn warn_about_each(&mut self, paths: &BTreeSet<PathBuf>, message: &str) {
+        for path in paths.iter().take(limits::MAX_REPEATED_WARNINGS) {
+            self.warn(path, message);
+        }
+        if paths.len() > limits::MAX_REPEATED_WARNINGS {
+            (self.say)(format!("the same applies to {} more", paths.len() - limits::MAX_REPEATED_WARNINGS));
+        }
     }
 }
 

@@ -21,10 +21,12 @@
 use std::io;
 use std::path::PathBuf;
 
+mod baseline;
 mod fetch;
 mod files;
 mod groups;
 mod index;
+mod merge;
 mod order;
 mod receive;
 mod repository;
@@ -37,8 +39,9 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
-pub use fetch::{Wanted, fetch};
+pub use fetch::{Wanted, fetch, fetch_into};
 pub use files::is_in_git_directory;
+pub use merge::{Destination, DestinationKind};
 pub(super) use receive::receive;
 pub(super) use results::send_results;
 pub use root::reject_if_too_broad;

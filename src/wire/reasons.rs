@@ -292,10 +292,9 @@ reasons! {
         "Use `remuda acquire -- COMMAND` to run the command on your own machine while it holds the worker, or choose \
          another pool."
     AGENT_TOO_OLD Unimplemented Absent 0
-        "The worker's agent runs an earlier release, which does not support project uploads, stored output, images, or \
-         multiple commands per lease."
-        "Upgrade the agent. Until then `remuda run` works without a directory and without --fetch, and only its caller \
-         gets the output."
+        "The worker's agent runs an earlier release, which does not support project uploads, stored output, images, \
+         timeouts, or multiple commands per lease."
+        "Upgrade the agent. Until then, run the command without the directory or the option that it does not support."
     TOKEN_NEEDED Unauthenticated Absent 0
         "The cluster requires accounts, and the call had no access token; or the call referred to a lease without \
          presenting its secret."

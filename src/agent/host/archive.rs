@@ -4,7 +4,8 @@
 //! <state>/jobs/<epoch>/job.json          the job's owner and commands
 //!                      out.N, err.N      output of the lease's main command, starting at byte N
 //!                      executions/<id>/  output of commands that have an ID
-//!                      unread            present if the job was detached and has not been read yet
+//!                      unread            present if the job was detached and has not been read yet; may contain the
+//!                                        time from which it counts as read
 //! ```
 //!
 //! When the archive is over its limits, the oldest jobs are deleted first. Failed jobs are kept in preference to
@@ -16,7 +17,7 @@
 //! * Only the agent's user can access the archive. Nothing is archived if jobs run as that user and could read it.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -51,6 +52,8 @@ pub(crate) struct RetentionInfo {
 struct ArchivedJob {
     weight: RetentionInfo,
     unread: bool,
+    /// The time from which an unread job counts as read, in seconds since the Unix epoch.
+    read_from: Option<u64>,
 }
 
 /// A coarse measure of how much free space the archive's disk has.
@@ -77,9 +80,9 @@ pub(crate) struct Archive {
     /// The lease epochs of the latest archived jobs whose output no client has read. Heartbeats use this copy, because
     /// `index` is locked during disk access.
     latest_unread: Mutex<Vec<u64>>,
-    /// The lease epochs of the detached jobs whose output a client read before they were archived. When taking both
-    /// locks, lock `index` first.
-    read_early: Mutex<BTreeSet<u64>>,
+    /// The lease epochs of the detached jobs whose output a client read before they were archived, each with the time
+    /// from which it counts as read. When taking both locks, lock `index` first.
+    read_early: Mutex<BTreeMap<u64, u64>>,
 }
 
 impl Archive {
@@ -111,8 +114,7 @@ impl Archive {
         fill: impl FnOnce(&Path) -> io::Result<RetentionInfo>,
     ) -> io::Result<()> {
         let mut index = self.index();
-        let was_read = self.read_early.lock().remove(&epoch);
-        let unread = unread && !was_read;
+        let read_from = self.read_early.lock().remove(&epoch);
         let directory = self.job_directory(epoch);
         let filled = create_private_directory(&directory).and_then(|()| {
             if unread {
@@ -122,26 +124,62 @@ impl Archive {
         });
         // After a failure, the default weight makes this the oldest job, so the next trim deletes it.
         let weight = *filled.as_ref().unwrap_or(&RetentionInfo::default());
-        index.insert(epoch, ArchivedJob { weight, unread });
+        let mut job = ArchivedJob { weight, unread, read_from: None };
+        if let Some(read_from) = read_from.filter(|_| unread) {
+            self.set_read_time(epoch, &mut job, read_from, unix_time_secs());
+        }
+
+        index.insert(epoch, job);
         if unread {
             self.publish_unread(&index);
         }
         filled.map(drop)
     }
 
-    /// Records that a client has read all output of the job with this lease epoch. Set `will_be_added` for a detached
-    /// job that may not be in the archive yet, so that it counts as read once it is added.
-    pub(crate) fn mark_output_read(&self, epoch: u64, will_be_added: bool) {
+    /// Makes the job with this lease epoch count as read after `delay`. Set `will_be_added` for a detached job that may
+    /// not be in the archive yet.
+    pub(crate) fn mark_output_read(&self, epoch: u64, delay: Duration, will_be_added: bool) {
+        let now = unix_time_secs();
+        let read_from = now + delay.as_secs();
+
         let mut index = self.index();
         match index.get_mut(&epoch) {
             Some(job) if job.unread => {
-                job.unread = fs::remove_file(self.job_directory(epoch).join(UNREAD_OUTPUT_MARKER)).is_err();
+                self.set_read_time(epoch, job, read_from, now);
                 self.publish_unread(&index);
             }
             None if will_be_added => {
-                self.read_early.lock().insert(epoch);
+                self.read_early.lock().insert(epoch, read_from);
             }
             Some(_) | None => {}
+        }
+    }
+
+    /// Records the time from which an unread job counts as read, and marks it as read if that time has come.
+    fn set_read_time(&self, epoch: u64, job: &mut ArchivedJob, read_from: u64, now: u64) {
+        let marker = self.job_directory(epoch).join(UNREAD_OUTPUT_MARKER);
+        job.read_from = Some(read_from);
+        if read_from <= now {
+            job.unread = fs::remove_file(marker).is_err();
+        } else {
+            // If this fails, a restarted agent keeps the job for longer, which loses nothing.
+            let _ = fs::write(marker, read_from.to_string());
+        }
+    }
+
+    /// Marks the jobs as read whose delay has passed by `now`.
+    fn apply_delayed_reads(&self, now: u64) {
+        let mut index = self.index();
+        let mut has_changed = false;
+        for (epoch, job) in index.iter_mut() {
+            if let Some(read_from) = job.read_from.filter(|read_from| job.unread && *read_from <= now) {
+                self.set_read_time(*epoch, job, read_from, now);
+                has_changed = true;
+            }
+        }
+
+        if has_changed {
+            self.publish_unread(&index);
         }
     }
 
@@ -164,6 +202,8 @@ impl Archive {
 
     /// Deletes jobs that exceed the retention limits, and keeps deleting while disk space is low.
     pub(crate) fn trim(&self, disk_space: impl Fn() -> io::Result<DiskSpaceLevel>) -> io::Result<()> {
+        self.apply_delayed_reads(unix_time_secs());
+
         let oldest = unix_time_secs().saturating_sub(self.max_age.as_secs());
         loop {
             let space = disk_space()?;
@@ -191,7 +231,9 @@ impl Archive {
     fn index(&self) -> MappedMutexGuard<'_, BTreeMap<u64, ArchivedJob>> {
         let read_entry = |entry: fs::DirEntry| {
             let weight = record::read(&entry.path().join(RECORD_FILE)).ok().flatten().unwrap_or_default();
-            let job = ArchivedJob { weight, unread: entry.path().join(UNREAD_OUTPUT_MARKER).exists() };
+            let marker = entry.path().join(UNREAD_OUTPUT_MARKER);
+            let read_from = fs::read_to_string(&marker).ok().and_then(|text| text.parse().ok());
+            let job = ArchivedJob { weight, unread: marker.exists(), read_from };
             Some((entry.file_name().to_str()?.parse().ok()?, job))
         };
         let load = || {
@@ -249,7 +291,7 @@ mod tests {
     fn remaining_after_trim(jobs: &str, oldest: u64, bounds: (u64, usize), space: DiskSpaceLevel) -> String {
         let job = |(ended, letter): (u64, char)| {
             let weight = RetentionInfo { ended, bytes: 10, inodes: 1, failed: letter.is_uppercase() };
-            (ended, ArchivedJob { weight, unread: letter == 'u' })
+            (ended, ArchivedJob { weight, unread: letter == 'u', read_from: None })
         };
         let mut index: BTreeMap<_, _> = (1..).zip(jobs.chars()).map(job).collect();
         while let Some(epoch) = next_to_delete(&index, oldest, bounds, space) {
@@ -262,16 +304,35 @@ mod tests {
     fn a_job_is_unread_until_it_is_read_or_deleted() {
         let state = tempfile::tempdir().unwrap();
         let archive = Archive::new(state.path(), 1 << 20, Duration::from_secs(60));
-        archive.mark_output_read(1, true);
+        archive.mark_output_read(1, Duration::ZERO, true);
         for epoch in 1..=4 {
             archive.add(epoch, epoch < 4, |_| Ok(RetentionInfo { ended: epoch, ..RetentionInfo::default() })).unwrap();
         }
         assert_eq!(archive.latest_unread(), [3, 2]);
 
-        archive.mark_output_read(3, false);
+        archive.mark_output_read(3, Duration::ZERO, false);
         assert_eq!(archive.latest_unread(), [2]);
         archive.trim(|| Ok(DiskSpaceLevel::Enough)).unwrap();
         assert!(archive.latest_unread().is_empty());
+    }
+
+    #[test]
+    fn an_unconfirmed_download_counts_only_after_its_delay_even_across_a_restart() {
+        let state = tempfile::tempdir().unwrap();
+        let open = || Archive::new(state.path(), 1 << 20, Duration::MAX);
+        let hour = Duration::from_secs(3_600);
+        let archive = open();
+        archive.mark_output_read(1, hour, true);
+        for epoch in 1..=3 {
+            archive.add(epoch, true, |_| Ok(RetentionInfo::default())).unwrap();
+        }
+        archive.mark_output_read(2, hour, false);
+
+        let restarted = open();
+        restarted.apply_delayed_reads(unix_time_secs());
+        assert_eq!(restarted.latest_unread(), [1, 2, 3]);
+        restarted.apply_delayed_reads(unix_time_secs() + hour.as_secs());
+        assert_eq!(restarted.latest_unread(), [3]);
     }
 
     #[test]

@@ -67,14 +67,14 @@ impl OutputPump {
     }
 
     /// Copies the data that is now in the job's output pipe to disk, without waiting for more. Stops once it has copied
-    /// as much as the pipe can hold, since other processes may keep writing.
+    /// more than the pipe can hold, since other processes may keep writing.
     pub(super) fn drain(&mut self) {
         let mut bytes = vec![0; limits::CHUNK_BYTES];
         let mut moved = 0;
         while let Some(pipe) = &self.pipe {
             // A terminal does not report its capacity, but it is smaller than this default.
             let capacity = rustix::pipe::fcntl_getpipe_size(pipe).unwrap_or(limits::CHUNK_BYTES);
-            if moved >= capacity {
+            if moved > capacity {
                 return;
             }
             // Read directly, because the runtime may not have seen the readiness event yet.

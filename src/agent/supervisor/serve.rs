@@ -7,8 +7,10 @@
 //!
 //! # Invariants
 //!
-//! * `exit.json` is written once, after all output of the job's main process is in the streams. Its space is reserved
-//!   before the job starts, and the supervisor does not exit without writing it.
+//! * `exit.json` is written once. Its space is reserved before the job starts, and the supervisor does not exit without
+//!   writing it.
+//! * Either all of the job's output is in the streams before `exit.json` is written, or that record says that a process
+//!   kept the output open.
 //! * A job whose lease has already been stopped is never started.
 
 use std::fs::File;
@@ -20,11 +22,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use remuda_wire::image::NOT_FOUND_IN_IMAGE;
-use rustix::process::WaitOptions;
+use rustix::process::{Signal, WaitOptions};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::claim::{ClaimedJob, ReservedRecords, claim_job, log_line};
+use super::deadlines::{EXIT_TIMED_OUT, LateOutputTimer, TimeoutTimer};
 use super::input::JobInput;
 use super::out_of_memory::OomWatch;
 use super::pumps::OutputPump;
@@ -75,6 +78,13 @@ pub(crate) fn supervise(directory: &Path, lease: &Path) -> ExitCode {
     }
 }
 
+/// A job whose main process has exited, but whose output may still be passing through a filter such as `tee`.
+struct EndingJob {
+    code: i32,
+    signal: i32,
+    timer: LateOutputTimer,
+}
+
 struct Supervisor {
     folder: PathBuf,
     begun: Instant,
@@ -94,8 +104,11 @@ struct Supervisor {
     oom_watch: Option<OomWatch>,
     usage: UsageMeter,
     slot: ReservedRecord,
+    timeout: Option<TimeoutTimer>,
+    ending: Option<EndingJob>,
     /// The job's exit status, until it has been written to disk.
     pending_exit: Option<Exit>,
+    /// Whether the job's main process has exited or could not be started.
     exited: bool,
     /// Whether this process has received SIGTERM, which only the host sends. The signal handler itself sets the flag,
     /// because the job gets the same signal and its exit may be noticed first.
@@ -124,6 +137,8 @@ impl Supervisor {
             oom_watch: None,
             usage: UsageMeter::new(lease, spec.group.as_ref().filter(|_| record.grouped), &spec.containment),
             slot: slots.exit,
+            timeout: None,
+            ending: None,
             pending_exit: None,
             exited: false,
             is_host_stopping: Arc::default(),
@@ -147,6 +162,7 @@ impl Supervisor {
             Ok((started, ours)) => {
                 this.take_pipe_ends(ours, spec.terminal.is_some())?;
                 this.handle_job_started(started, &mut record)?;
+                this.timeout = spec.time_limit.map(|limit| TimeoutTimer::start(limit, Instant::now()));
                 // If this fails, the job can still be found as a descendant of this process.
                 if let Err(error) = slots.lease.fill(&record, false) {
                     log_line(&format!("cannot record the job's process in lease.json: {error}"));
@@ -209,7 +225,9 @@ impl Supervisor {
         sample_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
         loop {
-            if self.reap()? && self.pending_exit.is_none() {
+            let is_childless = self.reap()?;
+            let deadline = if self.exited { self.finish_if_output_has_ended() } else { self.enforce_timeout() };
+            if is_childless && self.ending.is_none() && self.pending_exit.is_none() {
                 // A background process may have written something just before it exited.
                 self.out.drain();
                 self.err.drain();
@@ -221,6 +239,7 @@ impl Supervisor {
             let is_output_blocked = (self.out.pipe.is_some() && out == 0) || (self.err.pipe.is_some() && err == 0);
             tokio::select! {
                 _ = children.recv() => {}
+                () = sleep_until(deadline) => {}
                 () = self.out.transfer_when_ready(out), if out > 0 => {}
                 () = self.err.transfer_when_ready(err), if err > 0 => {}
                 () = self.input.send_when_ready(), if self.input.has_pending_input() => {}
@@ -261,18 +280,63 @@ impl Supervisor {
     }
 
     fn handle_job_exit(&mut self, code: i32, signal: i32) {
+        assert!(!self.exited, "a job ends once");
+        self.exited = true;
         self.main = None;
         self.input.close();
         self.out.drain();
         self.err.drain();
-        self.set_exit(code, signal, String::new());
+        let timer = LateOutputTimer::start(self.output_bytes(), Instant::now());
+        self.ending = Some(EndingJob { code, signal, timer });
 
         if self.is_host_stopping.load(Ordering::SeqCst)
             && let Err(error) = interruption::mark_interrupted(&self.folder)
         {
             log_line(&format!("cannot record that the host interrupted the job: {error}"));
         }
+    }
+
+    /// Signals the job if it has exceeded its timeout. Returns the time of the next signal, if it has a timeout.
+    fn enforce_timeout(&mut self) -> Option<Instant> {
+        let timer = self.timeout.as_mut()?;
+        let signal = timer.take_due_signal(Instant::now());
+        let deadline = timer.deadline();
+
+        if let Some(number) = signal.and_then(|signal| u8::try_from(signal.as_raw()).ok()) {
+            self.forward_signal(number);
+        }
+        Some(deadline)
+    }
+
+    /// Records the exit status once the job's output is closed, or has been open for too long. Until then, returns the
+    /// time at which the wait ends.
+    fn finish_if_output_has_ended(&mut self) -> Option<Instant> {
+        let mut ending = self.ending.take()?;
+        let now = Instant::now();
+        if now >= ending.timer.deadline() {
+            // The output may only seem silent because a slow reader has blocked it.
+            self.out.drain();
+            self.err.drain();
+        }
+
+        ending.timer.observe(self.output_bytes(), now);
+        let deadline = ending.timer.deadline();
+        if self.is_output_open() && now < deadline {
+            self.ending = Some(ending);
+            return Some(deadline);
+        }
+
+        self.set_exit(ending.code, ending.signal, String::new());
         self.record_exit();
+        None
+    }
+
+    fn is_output_open(&self) -> bool {
+        self.out.pipe.is_some() || self.err.pipe.is_some()
+    }
+
+    fn output_bytes(&self) -> u64 {
+        self.out.spool.end() + self.err.spool.end()
     }
 
     /// Handles a message from the init process.
@@ -297,7 +361,7 @@ impl Supervisor {
             if let Some(Err(error)) = self.namespaced_main.map(process::kill_process_tree) {
                 log_line(&format!("cannot kill the job, which may still be running: {error}"));
             }
-            self.handle_job_exit(0, rustix::process::Signal::KILL.as_raw());
+            self.handle_job_exit(0, Signal::KILL.as_raw());
         }
     }
 
@@ -316,13 +380,17 @@ impl Supervisor {
             SpawnError::Command(error) => (EXIT_NOT_EXECUTABLE, format!("NOT_EXECUTABLE: {program}: {error}")),
             SpawnError::Containment(error) => (EXIT_WORKER_FAILED, format!("{reason}: {error}")),
         };
+        self.exited = true;
         self.set_exit(i32::from(code), 0, failure);
     }
 
     fn set_exit(&mut self, code: i32, signal: i32, failure: String) {
-        assert!(!self.exited, "a job ends once");
-        self.exited = true;
         failpoint::hit("agent.supervisor.before_exit_record");
+
+        // A job that handles SIGTERM may exit with 0, although its work is unfinished.
+        let exceeded_timeout = self.timeout.as_ref().and_then(TimeoutTimer::exceeded_timeout);
+        let (code, signal) = if exceeded_timeout.is_some() { (EXIT_TIMED_OUT, 0) } else { (code, signal) };
+
         let took = self.begun.elapsed();
         let stdout_bytes = self.out.spool.end();
         let stderr_bytes = self.err.spool.end();
@@ -339,6 +407,8 @@ impl Supervisor {
             stdin_bytes,
             out_of_memory,
             cpu_time,
+            output_left_open: self.is_output_open(),
+            exceeded_timeout,
         });
     }
 
@@ -370,8 +440,15 @@ impl Supervisor {
         }
     }
 
-    /// Sends a signal to the job's process group.
+    /// Sends a signal to the job's process group. If the main process has exited, a signal that would have ended it
+    /// ends the wait for its output instead.
     fn forward_signal(&mut self, number: u8) {
+        if let Some(ending) = &mut self.ending
+            && matches!(signal_from_number(number), Some(Signal::INT | Signal::TERM | Signal::HUP | Signal::KILL))
+        {
+            ending.timer.expire(Instant::now());
+        }
+
         if let Some(init) = &self.init {
             init.signal(number);
         }
@@ -392,6 +469,14 @@ fn open_pipes(input: bool, merge_output: bool) -> io::Result<(JobPipes, JobPipes
     let theirs =
         JobPipes { stdin: their_input.map(Into::into), stdout: their_output.into(), stderr: their_errors.into() };
     Ok((theirs, JobPipes { stdin: our_input.map(Into::into), stdout: our_output.into(), stderr: our_errors.into() }))
+}
+
+/// Waits until `deadline`. Never returns if there is none.
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
+        None => std::future::pending().await,
+    }
 }
 
 /// Waits for the next message from init. Never returns if there is no init process.

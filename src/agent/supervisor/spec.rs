@@ -13,6 +13,7 @@ use std::ffi::OsStr;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
 use rustix::fs::{Gid, Mode, Uid};
@@ -20,7 +21,8 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    JobSpec, TerminalSize, VISITOR_PROCESS_ENV_VARIABLE, accessible_search_path, commands, package_managers, terminal,
+    JobSpec, TerminalSize, TimeLimit, VISITOR_PROCESS_ENV_VARIABLE, accessible_search_path, commands, package_managers,
+    terminal,
 };
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, ShortPaths, WorkerPaths, job_access, outcome_file};
@@ -30,7 +32,7 @@ use crate::sandbox;
 use crate::sandbox::root::{self, Image, LeaseRootFs};
 use crate::sandbox::view::PRIVATE_DIRECTORIES;
 use crate::sandbox::{Containment, FilesystemView, Launcher, ProcessSpec, user_names};
-use crate::transfer::{RESULTS_LIMIT_VARIABLE, Task};
+use crate::transfer::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE, Task};
 
 /// The XDG base directories, relative to HOME. They are set regardless of the agent's own environment.
 const XDG_DIRECTORIES: [(&str, &str); 4] = [
@@ -89,6 +91,8 @@ pub(crate) struct ExecutionSpec {
     /// The size of the command's terminal, if it has one.
     #[serde(default)]
     pub(super) terminal: Option<TerminalSize>,
+    #[serde(default)]
+    pub(super) time_limit: Option<TimeLimit>,
     /// The number of bytes kept of each output stream. Records from older releases get the default.
     #[serde(default = "output_bytes")]
     pub(super) output_bytes: u64,
@@ -170,6 +174,13 @@ fn read_shared_lease_setup(lease: &LeasePaths) -> Option<SharedLeaseSetup> {
     read(SHARED_LEASE_SETUP_FILE).or_else(|| read("spec.json"))
 }
 
+/// Returns when the lease's first command was prepared, as a time since the Unix epoch. It comes from the file system's
+/// clock, so it can be compared with the times of the job's files.
+fn job_start_time(lease: &LeasePaths) -> Option<Duration> {
+    let written_at = |name: &str| fs::metadata(lease.folder().join(name)).and_then(|record| record.modified()).ok();
+    written_at(SHARED_LEASE_SETUP_FILE).or_else(|| written_at("spec.json"))?.duration_since(UNIX_EPOCH).ok()
+}
+
 /// Returns `true` if a command of this lease has been prepared before, in which case the job's directories may contain
 /// its files.
 pub(crate) fn has_prepared_execution(lease: &LeasePaths) -> io::Result<bool> {
@@ -230,6 +241,9 @@ pub(super) fn build_execution_spec(
         env.insert(RESULTS_LIMIT_VARIABLE.to_owned(), limit.to_string());
         output_bytes = limit.saturating_add(RESULT_FILES_MARGIN_BYTES);
     }
+    if job.helper == Some(HelperWork::Copy(Task::Results)) {
+        env.extend(job_start_time(lease).map(|time| (JOB_START_VARIABLE.to_owned(), time.as_nanos().to_string())));
+    }
 
     Ok(ExecutionSpec {
         worker: lease.roots().worker().to_owned(),
@@ -245,6 +259,7 @@ pub(super) fn build_execution_spec(
         input: job.input,
         merge_output: job.merge_output,
         terminal: job.terminal,
+        time_limit: job.time_limit,
         output_bytes: if job.terminal.is_some() { output_bytes.min(TERMINAL_OUTPUT_BYTES) } else { output_bytes },
         work: if job.folder.is_empty() { paths.work } else { paths.work.join(&job.folder) },
         folders: directories,

@@ -382,5 +382,14 @@ fn exit_to_proto(exit: &Exit) -> ExitStatus {
     let failure = exit.failure.clone();
     let out_of_memory =
         exit.out_of_memory.map(|oom| OutOfMemory { kills: oom.kills, limit_bytes: oom.limit_bytes.unwrap_or(0) });
-    ExitStatus { code, signal, failure, took: took.ok(), stdin_bytes: exit.stdin_bytes, out_of_memory }
+    ExitStatus {
+        code,
+        signal,
+        failure,
+        took: took.ok(),
+        stdin_bytes: exit.stdin_bytes,
+        out_of_memory,
+        output_left_open: exit.output_left_open,
+        exceeded_timeout: exit.exceeded_timeout.and_then(|timeout| timeout.try_into().ok()),
+    }
 }

@@ -39,7 +39,7 @@ impl GitArgs {
     /// Returns `true` if the project's git repository should be uploaded. Fails if `--git` was given without a project
     /// `directory`. That is not an error while `REMUDA_GIT` is set, because the variable applies to every command.
     pub(crate) fn is_wanted(&self, directory: Option<&Path>) -> Result<bool, Failure> {
-        if self.git && directory.is_none() && std::env::var_os("REMUDA_GIT").is_none_or(|value| value.is_empty()) {
+        if self.git && directory.is_none() && remuda_wire::variables::read("REMUDA_GIT").is_none() {
             return Err(Failure::usage("--git needs a project: add its directory, such as `.`, before the `--`"));
         }
         Ok(self.git)
@@ -53,7 +53,7 @@ pub(crate) struct LeaseRequestArgs {
     /// or the only pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
-    /// Name of the job, up to 128 characters. Defaults to the program's name plus four random characters
+    /// Name of the job, up to 128 bytes. Defaults to the program's name plus four random characters
     #[arg(long)]
     pub(crate) job: Option<String>,
     /// Labels that the worker must have, in Kubernetes selector syntax, such as 'os=linux,arch in (x86,arm)'
@@ -130,6 +130,9 @@ pub(crate) struct RunArgs {
     /// background. Defaults to the pool's lease.ttl setting
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) ttl: Option<Duration>,
+    /// Stop the command once it has run for this long, even if it is detached. The exit status is then 124
+    #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_timeout)]
+    pub(crate) timeout: Option<Duration>,
     /// Start with empty caches, replacing those that earlier jobs with the same `job-key` label left on the worker
     #[arg(long)]
     pub(crate) no_cache: bool,

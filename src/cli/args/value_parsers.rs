@@ -23,6 +23,13 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if read <= Duration::from_secs(days * 86_400) { Ok(read) } else { Err(format!("must be at most {days} days")) }
 }
 
+/// Parses a job's timeout, within the range that agents accept.
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse_duration(text)?;
+    let range = Duration::from_millis(1)..=Duration::from_secs(365 * 86_400);
+    if range.contains(&timeout) { Ok(timeout) } else { Err("must be from 1ms to 365 days".to_owned()) }
+}
+
 /// Parses a byte count with a unit. `40GiB` and `40Gi` use powers of 1024, while `40GB` and `40G` use powers of 1000.
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
     // `bytesize` saturates to `u64::MAX` on overflow.

@@ -15,7 +15,12 @@ use crate::error::{
 use crate::output::{self, terminal};
 
 /// The error codes that the CLI itself reports for jobs and benchmarks, each as name, meaning and remedy.
-const JOB_ERROR_REASONS: [(&str, &str, &str); 4] = [
+const JOB_ERROR_REASONS: [(&str, &str, &str); 5] = [
+    (
+        "JOB_TIMED_OUT",
+        "The job was stopped because it ran for longer than its `--timeout`.",
+        "Read its output with `remuda logs` to see how far it got, or raise the timeout.",
+    ),
     (
         "NOT_FOUND",
         "The job could not be started: the worker has no such command.",

@@ -139,6 +139,16 @@ pub(crate) fn describe_job_ending(job: &Job) -> String {
     }
 }
 
+/// Explains why the end of a command's output may be missing.
+pub(crate) const OUTPUT_LEFT_OPEN: &str =
+    "a background process kept the command's output open, and its later output was not collected";
+
+/// Says that a command was stopped for exceeding its timeout, or returns `None` if it was not.
+pub(crate) fn describe_timeout(exit: &remuda_wire::agent::v1::ExitStatus) -> Option<String> {
+    let timeout = humantime::format_duration(exit.exceeded_timeout?.try_into().ok()?);
+    Some(format!("the job was stopped because it exceeded its timeout of {timeout}"))
+}
+
 /// Describes a job's out-of-memory kills, as a sentence without a final period.
 pub(crate) fn describe_out_of_memory(oom: &OutOfMemory) -> String {
     let processes = if oom.kills == 1 { "1 process".to_owned() } else { format!("{} processes", oom.kills) };
@@ -231,6 +241,8 @@ async fn describe_leased_job(client: &Client, job: &Job, about: &str) -> JobDesc
     // Commands that ran concurrently report the same kills, so show only the one that saw the most.
     let oom = commands.iter().filter_map(|command| command.exit.as_ref()?.out_of_memory).max_by_key(|oom| oom.kills);
     details.extend(oom.map(|oom| ("  problem", describe_out_of_memory(&oom))));
+    let timeout = commands.iter().find_map(|command| describe_timeout(command.exit.as_ref()?));
+    details.extend(timeout.map(|timeout| ("  problem", timeout)));
     details.extend(usage.map(|usage| ("  used", resources::describe_usage(&usage, time_on_worker(job)))));
 
     let host = if job.host.is_empty() { String::new() } else { format!(" on {}", job.host) };

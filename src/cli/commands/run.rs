@@ -148,6 +148,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         lease.clone(),
         (job, &mut files, args.detach),
         &root,
+        args.timeout,
         &mut signals,
         &mut start_attempted,
     );
@@ -173,12 +174,11 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         Ok(JobEnd::Signalled(_, None)) | Err(_) => None,
     };
     let output_closed = matches!(&end, Ok(JobEnd::Exited(exit)) if exit.output_closed);
-    let succeeded = output_closed || ended.is_some_and(|ended| shell_status(ended) == 0);
+    let has_timed_out = ended.is_some_and(|ended| ended.exceeded_timeout.is_some());
+    let succeeded = (output_closed && !has_timed_out) || ended.is_some_and(|ended| shell_status(ended) == 0);
     let outcome = if succeeded { JobOutcome::Success } else { JobOutcome::Failure };
     let exit_code = ended.and_then(job_exit_code);
-    report.job_status = exit_code;
-    report.out_of_memory = ended.and_then(|ended| ended.out_of_memory);
-    report.not_started = ended.map(|ended| ended.failure.clone()).filter(|failure| !failure.is_empty());
+    report.exit = ended.cloned();
 
     let wait = if args.wait_clean { CleaningWaitMode::Clean } else { CleaningWaitMode::for_job_files(&files) };
     let result = start_attempted.then_some((outcome, exit_code));
@@ -234,6 +234,7 @@ async fn upload_and_run(
     lease: Lease,
     (job, files, detach): (JobCommand, &mut JobFiles, bool),
     root: &RootOptions,
+    timeout: Option<Duration>,
     signals: &mut TerminationSignals,
     start_attempted: &mut bool,
 ) -> Result<Option<JobEnd>, Failure> {
@@ -256,10 +257,15 @@ async fn upload_and_run(
         client.execution(lease.key())?
     };
     let execution = merge_output_if_shared(execution.in_folder(files.work_dir()).without_cache(files.no_cache));
+    let execution = match timeout {
+        Some(timeout) => execution.with_timeout(timeout).await?,
+        None => execution,
+    };
     let execution = Arc::new(terminal::with_terminal_if(job.terminal, execution));
 
     *start_attempted = true;
     if detach {
+        files.save_destination(lease.key());
         let started = tokio::select! {
             started = execution.detach(job.command.clone(), job.env.clone(), files.results()) => started?,
             signal = signals.next() => return Ok(Some(JobEnd::Signalled(signal, None))),
@@ -284,7 +290,7 @@ async fn report_detached(client: &Client, lease: &Lease, report: &mut StatusRepo
     let exit = commands.into_iter().find(|command| command.id.is_empty()).and_then(|own| own.exit);
     let Some(exit) = exit.filter(|exit| !exit.failure.is_empty()) else { return Ok(0) };
     explain_exit(&exit);
-    report.not_started = Some(exit.failure.clone());
+    report.exit = Some(exit.clone());
     Ok(shell_status(&exit))
 }
 

@@ -6,10 +6,8 @@
 //!
 //! * Only requested paths are written, never inside `.git` and never through a symlink.
 //! * A received symlink never points outside the project.
-//! * A file is either replaced completely or left unchanged. A file that was modified locally while the job ran is
-//!   never replaced.
+//! * A file is either replaced completely or left unchanged. `merge.rs` decides which.
 
-use std::fs::{self, Metadata};
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
@@ -19,7 +17,8 @@ use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
 use super::files::{self, ProjectTree, SparseFileWriter, as_path, parent_of};
-use super::index::{ContentHash, changed_at, finalize_content_hash};
+use super::index::{ContentHash, finalize_content_hash};
+use super::merge::{Destination, Merger};
 use super::protocol_error;
 use super::stream::SyncStreamReader;
 use crate::stage::StagingDirectory;
@@ -39,21 +38,42 @@ pub struct Wanted {
     pub suffix: String,
 }
 
+/// Works like [`fetch_into`], for a directory about which nothing else is known.
+///
+/// # Errors
+///
+/// Fails in the same cases as [`fetch_into`].
+pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Result<Vec<PathBuf>> {
+    fetch_into(wanted, &Destination::default(), from, report)
+}
+
 /// Receives a job's result files from the worker and writes them into the local project directory. Returns the paths of
 /// the files that were created or changed. A file that cannot be written is reported and skipped.
 ///
 /// # Errors
 ///
 /// Fails if the stream is truncated or contains a file that was not requested, or if the disk is full.
-pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Result<Vec<PathBuf>> {
+pub fn fetch_into(
+    wanted: &Wanted,
+    destination: &Destination,
+    from: impl Read,
+    report: &mut Report,
+) -> io::Result<Vec<PathBuf>> {
+    let mut merger = Merger::new(wanted, destination);
+    let received = receive_results(wanted, &mut merger, from, report);
+    // The files that arrived before an error stay, so they are recorded and reported too.
+    let written = merger.finish(report);
+    received.map(|()| written)
+}
+
+fn receive_results(wanted: &Wanted, merger: &mut Merger<'_>, from: impl Read, report: &mut Report) -> io::Result<()> {
     let mut from = SyncStreamReader::new(from)?;
     let mut tree = ProjectTree::new(&wanted.top);
-    let mut fetched = Vec::new();
 
     loop {
         let file = match from.next()? {
             Part::File(file) => file,
-            Part::Done(_) => return Ok(fetched),
+            Part::Done(_) => return Ok(()),
             _ => return Err(protocol_error("received an unexpected message")),
         };
 
@@ -75,26 +95,23 @@ pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Resul
 
         let new = stage.0.join("new");
         let Some(hash) = receive_result(&file, &new, &mut from, report)? else { continue };
-        match place_result(wanted, &mut tree, &file, hash, &new, report) {
-            Ok(written) => fetched.extend(written),
-            Err(error) => report.record_failure(path, error_message(&error)),
+        if let Err(error) = merger.merge(&mut tree, &file, hash, &new, report) {
+            report.record_failure(path, error_message(&error));
         }
     }
 }
 
-/// Creates the parent directory of a file that is being fetched, and a temporary staging directory inside it.
+/// Creates a temporary staging directory in the nearest existing parent of a file that is being fetched. Missing parents
+/// are not created yet, because the user may have deleted them.
 fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<StagingDirectory> {
     // Git runs commands named in its configuration, so protect `.git`. Some file systems ignore case.
     if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
         return Err(io::Error::other("refusing to write a fetched file into .git"));
     }
-    let directory = parent_of(path).unwrap_or_default();
-    if !directory.is_empty() {
-        tree.create_directory(directory, &|_| {
-            Err(io::Error::other("is a file or symlink locally, but a directory on the worker"))
-        })?;
-    }
-    StagingDirectory::create(&tree.path(directory), false)
+
+    let mut parents = std::iter::successors(parent_of(path), |directory| parent_of(directory));
+    let existing = parents.find(|parent| matches!(tree.metadata(parent), Ok(Some(found)) if found.is_dir()));
+    StagingDirectory::create(&tree.path(existing.unwrap_or_default()), false)
 }
 
 /// Reads one of a job's result files from the stream, writes it to the temporary path `new`, and returns its hash.
@@ -140,43 +157,4 @@ fn stays_inside_project(link: &Path, target: &Path) -> bool {
     let up = parts.iter().take_while(|part| **part == Component::ParentDir).count();
     let is_name = |part: &Component<'_>| matches!(part, Component::Normal(name) if !name.eq_ignore_ascii_case(".git"));
     up < link.iter().count() && parts[up..].iter().all(is_name)
-}
-
-/// Moves a fetched file from the temporary path `new` into the local project, and returns its path there. Returns
-/// `None` if an identical file is already there. If the local file was modified during the job, it is kept, and the
-/// fetched one gets a suffix.
-fn place_result(
-    wanted: &Wanted,
-    tree: &mut ProjectTree,
-    file: &ProjectFile,
-    hash: ContentHash,
-    new: &Path,
-    report: &mut Report,
-) -> io::Result<Option<PathBuf>> {
-    let mut path = file.path.clone();
-    let place = tree.path(&file.path);
-    // Compare only the file type and the owner's executable bit.
-    let has_same_mode =
-        |old: &Metadata| files::portable_file_mode(old).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
-
-    match tree.metadata(&path)? {
-        Some(old) if !old.is_file() && !old.is_symlink() => {
-            return Err(io::Error::other("is a file on the worker, but not a regular file locally"));
-        }
-        Some(old) if has_same_mode(&old) && files::hash_file(&place, &old).is_ok_and(|old| old == hash) => {
-            return Ok(None);
-        }
-        Some(old) if changed_at(&old) > wanted.since => {
-            path.extend_from_slice(wanted.suffix.as_bytes());
-            let other = shown(as_path(&path));
-            report.warn(
-                as_path(&file.path),
-                format_args!("was modified locally during the job and was kept; the job's version is in {other}"),
-            );
-        }
-        _ => {}
-    }
-
-    fs::rename(new, tree.path(&path))?;
-    Ok(Some(as_path(&path).to_owned()))
 }

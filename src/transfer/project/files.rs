@@ -34,6 +34,18 @@ pub(super) fn parent_of(path: &[u8]) -> Option<&[u8]> {
     path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end])
 }
 
+/// Returns every directory that contains one of these paths, at any depth. The root is the empty path.
+pub(super) fn directories_of<'a>(paths: impl Iterator<Item = &'a Vec<u8>>) -> HashSet<&'a [u8]> {
+    let mut directories = HashSet::from([&b""[..]]);
+    for path in paths {
+        let mut directory = parent_of(path);
+        while let Some(new) = directory.filter(|directory| directories.insert(directory)) {
+            directory = parent_of(new);
+        }
+    }
+    directories
+}
+
 /// Returns `true` if a path is a `.git` directory or is inside one.
 pub fn is_in_git_directory(path: &[u8]) -> bool {
     path.split(|byte| *byte == b'/').any(|name| name == b".git")

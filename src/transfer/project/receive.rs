@@ -7,7 +7,7 @@
 //!   trigger a rebuild.
 //! * A job cannot suppress the next lease's sweep, because only an index with a valid signature proves an earlier sync.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt as _;
@@ -59,6 +59,7 @@ pub(crate) fn receive(
     };
 
     let (existing, modified) = incoming.existing_files(index);
+    let mut removed: Vec<_> = modified.iter().filter(|path| !incoming.files.contains_key(*path)).cloned().collect();
     let count = groups::group_count_for(existing.len());
     let digests = groups::group_digests(&existing, count);
     to.send_now(Part::Summary(ProjectSummary { digests, sends_outcome: true, modified: shorten_path_list(modified) }))?;
@@ -66,7 +67,6 @@ pub(crate) fn receive(
         return Ok(());
     }
 
-    let mut removed = Vec::new();
     let done = loop {
         match from.next()? {
             Part::Query(query) => {
@@ -90,9 +90,10 @@ pub(crate) fn receive(
     };
 
     let outcome = if is_first_sync {
-        sweep::remove_stray_files(&location.folder, &incoming.files, &done)?
+        sweep::remove_stray_files(&location.folder, &incoming.files, &removed, &done)?
     } else {
         removed.iter().for_each(|path| incoming.remove_empty_directories(path));
+        incoming.warn_about_remaining_directories(&removed, report);
         ProjectOutcome::default()
     };
     repository::refresh_indexes(&mut incoming.tree, &mut incoming.files, &done.repositories, report);
@@ -132,7 +133,7 @@ impl IncomingProject {
             }
             if let Some((mode, known)) = current {
                 self.files.insert(path.clone(), known);
-                existing.push(ProjectFile { path, mode, hash: known.hash.to_vec(), rank: 0 });
+                existing.push(ProjectFile { path, mode, hash: known.hash.to_vec(), ..ProjectFile::default() });
             }
         }
         (existing, modified)
@@ -197,6 +198,24 @@ impl IncomingProject {
                 self.tree.forget_directories();
             }
         }
+    }
+
+    /// Names the directories that have left the project with the files `removed`, but still exist on the worker.
+    fn warn_about_remaining_directories(&mut self, removed: &[Vec<u8>], report: &mut Report) {
+        if removed.is_empty() {
+            return;
+        }
+
+        let current = files::directories_of(self.files.keys());
+        let mut remaining = BTreeSet::new();
+        for directory in files::directories_of(removed.iter().filter(|path| !is_in_git_directory(path))) {
+            let has_left = !current.contains(directory) && !self.files.contains_key(directory);
+            let is_topmost = current.contains(parent_of(directory).unwrap_or_default());
+            if has_left && is_topmost && self.tree.metadata(directory).is_ok_and(|found| found.is_some()) {
+                remaining.insert(as_path(directory).to_owned());
+            }
+        }
+        report.warn_about_each(&remaining, "is no longer in the project, but stays because a job left files in it");
     }
 
     /// Returns the modification time to give to a received file: the base time plus `file.rank` microseconds, which

@@ -17,7 +17,8 @@ use std::time::SystemTime;
 use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
 
-use super::index::changed_at;
+use super::baseline::Baseline;
+use super::index::ContentHash;
 use super::stream::SyncStreamWriter;
 use super::{ProjectLocation, files};
 use crate::{Report, error_message, limits, pattern, stage};
@@ -36,33 +37,24 @@ const OVER_LIMIT_MESSAGE: &str = "left out, because a detached job's results are
 /// `limit` bounds the compressed size of the stream, which can exceed it by less than 1 MiB.
 pub(crate) fn send_results(
     location: &ProjectLocation,
+    job_start: SystemTime,
     paths: &[OsString],
     limit: Option<u64>,
     to: impl Write,
     report: &mut Report,
 ) -> io::Result<()> {
-    let synced = fs::metadata(&location.list).ok().map(|list| changed_at(&list));
-    let mut results = ResultLister { top: &location.folder, files: Vec::new(), seen: HashSet::new(), report };
-
-    for path in paths {
-        let requested = location.folder.join(path);
-        let mut found =
-            if requested.symlink_metadata().is_ok() { vec![requested] } else { pattern::expand_glob(&requested) };
-        found.retain(|path| path.exists());
-        let mut newest = None;
-        for one in &found {
-            newest = newest.max(results.list(one));
-        }
-
-        if found.is_empty() {
-            results.report.warn(Path::new(path), "no such file on the worker, so it is not fetched");
-        } else if newest.is_some() && newest < synced {
-            // Warn, so that a report from an earlier run is not mistaken for this job's.
-            results.report.warn(Path::new(path), "is left over from an earlier job; this job did not write it");
-        }
-    }
-
+    let baseline = Baseline::load(location, job_start);
+    let mut results =
+        ResultLister { top: &location.folder, baseline: &baseline, files: Vec::new(), seen: HashSet::new(), report };
+    paths.iter().for_each(|path| results.add_matches(Path::new(path)));
     let mut files = results.files;
+
+    // Name the leftovers, so that a report from an earlier run is not mistaken for this job's.
+    let leftovers = files.iter().filter(|file| file.sent_hash.is_none() && file.unchanged_since.is_some());
+    let leftovers = leftovers.map(|file| file.path.clone()).collect();
+    report.warn_about_each(&leftovers, "is left over from an earlier job or command; this one did not write it");
+    report.warn_about_each(&baseline.deleted_files(paths), "was deleted by the job, but is not deleted locally");
+
     if limit.is_some() {
         // Send the smallest files first, so that as many as possible fit within the limit.
         files.sort_by_key(|file| file.metadata.len());
@@ -125,13 +117,22 @@ struct ResultFile {
     source: PathBuf,
     mode: u32,
     metadata: Metadata,
+    /// The hash of the version that the client sent, if this is a project file.
+    sent_hash: Option<ContentHash>,
+    /// The time of the last change, unless the command wrote the file.
+    unchanged_since: Option<SystemTime>,
 }
 
 impl ResultFile {
     /// Sends the file. The outer error concerns the stream, and the inner one only this file.
     fn send(&self, to: &mut SyncStreamWriter<impl Write>, limit: u64) -> io::Result<io::Result<()>> {
-        let file =
-            ProjectFile { path: self.path.as_os_str().as_bytes().to_vec(), mode: self.mode, ..ProjectFile::default() };
+        let file = ProjectFile {
+            path: self.path.as_os_str().as_bytes().to_vec(),
+            mode: self.mode,
+            hash: self.sent_hash.map(Vec::from).unwrap_or_default(),
+            unchanged_since: self.unchanged_since.map(Into::into),
+            ..ProjectFile::default()
+        };
         files::send_with_limit(to, file, &self.source, &self.metadata, limit)
     }
 
@@ -148,6 +149,7 @@ impl ResultFile {
 /// Builds the list of files to send.
 struct ResultLister<'a> {
     top: &'a Path,
+    baseline: &'a Baseline<'a>,
     files: Vec<ResultFile>,
     /// The paths listed so far, since two patterns may match the same file.
     seen: HashSet<PathBuf>,
@@ -155,11 +157,42 @@ struct ResultLister<'a> {
 }
 
 impl ResultLister<'_> {
-    /// Adds the file at `requested_path`, or all files below it, to the list of results to send. Returns the latest
-    /// ctime among them, or `None` if there are no files.
-    fn list(&mut self, requested_path: &Path) -> Option<SystemTime> {
-        let mut pending = vec![(requested_path.to_owned(), fs::metadata(requested_path))];
-        let mut newest = None;
+    /// Adds the files that a requested path or pattern matches. Warns if there are none, or if all of them are project
+    /// files that the command did not write.
+    fn add_matches(&mut self, path: &Path) {
+        let requested = self.top.join(path);
+        let mut found =
+            if requested.symlink_metadata().is_ok() { vec![requested] } else { pattern::expand_glob(&requested) };
+        found.retain(|path| path.exists());
+
+        let first_new = self.files.len();
+        found.iter().for_each(|found| self.list(found));
+        let added = &self.files[first_new..];
+
+        let is_untouched = |file: &ResultFile| file.sent_hash.is_some() && file.unchanged_since.is_some();
+        let matches = |file: &&ResultFile| pattern::matches_path_or_parent(path, &file.path);
+        let name = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+        if found.is_empty() {
+            self.report.warn(name, "no such file on the worker, so it is not fetched");
+        } else if !added.is_empty() && self.files.iter().rev().filter(matches).all(is_untouched) {
+            self.report.warn(name, "is as you sent it; the job wrote nothing there");
+        }
+    }
+
+    /// Returns the metadata of a requested path. A symlink is followed unless it is a project file whose target has not
+    /// changed, because the client would then replace its own link with a copy for no reason.
+    fn requested_metadata(&self, requested_path: &Path) -> io::Result<Metadata> {
+        let target = fs::metadata(requested_path)?;
+        let path = requested_path.strip_prefix(self.top).unwrap_or(requested_path);
+        let is_unchanged_project_file = target.is_file()
+            && self.baseline.sent_hash(path).is_some()
+            && self.baseline.unchanged_since(path, requested_path, &target).is_some();
+        if is_unchanged_project_file { fs::symlink_metadata(requested_path) } else { Ok(target) }
+    }
+
+    /// Adds the file at `requested_path`, or all files below it, to the list of results to send.
+    fn list(&mut self, requested_path: &Path) {
+        let mut pending = vec![(requested_path.to_owned(), self.requested_metadata(requested_path))];
         while let Some((place, found)) = pending.pop() {
             let path = place.strip_prefix(self.top).unwrap_or(&place).to_owned();
             if path.file_name().is_some_and(|name| name == ".git" || stage::is_staging_name(name)) {
@@ -169,17 +202,13 @@ impl ResultLister<'_> {
                 Ok(found) if found.is_dir() => fs::read_dir(&place).map(|entries| {
                     pending.extend(entries.flatten().map(|entry| (entry.path(), entry.metadata())));
                 }),
-                Ok(found) => {
-                    newest = newest.max(Some(changed_at(&found)));
-                    self.add(&path, place, found)
-                }
+                Ok(found) => self.add(&path, place, found),
                 Err(error) => Err(error),
             };
             if let Err(error) = listed {
                 report_error(self.report, &path, &error);
             }
         }
-        newest
     }
 
     fn add(&mut self, path: &Path, place: PathBuf, metadata: Metadata) -> io::Result<()> {
@@ -187,8 +216,12 @@ impl ResultLister<'_> {
             return Ok(());
         };
         // Resolve a symlink that was requested by name.
-        let source = if metadata.is_file() && place.is_symlink() { fs::canonicalize(place)? } else { place };
-        self.files.push(ResultFile { path: path.to_owned(), source, mode, metadata });
+        let is_resolved = metadata.is_file() && place.is_symlink();
+        let source = if is_resolved { fs::canonicalize(place)? } else { place };
+
+        let sent_hash = self.baseline.sent_hash(path);
+        let unchanged_since = self.baseline.unchanged_since(path, &source, &metadata);
+        self.files.push(ResultFile { path: path.to_owned(), source, mode, metadata, sent_hash, unchanged_since });
         Ok(())
     }
 }

@@ -316,7 +316,7 @@ fn send_file(
         };
 
         let mut hasher = blake3::Hasher::new();
-        let file = ProjectFile { path: path.to_vec(), mode, hash: Vec::new(), rank };
+        let file = ProjectFile { path: path.to_vec(), mode, rank, ..ProjectFile::default() };
         let read = files::send(to, file, &tree.path(path), &found, |data| {
             hasher.update(data);
             progress.sent.fetch_add(data.len() as u64, Ordering::Relaxed);

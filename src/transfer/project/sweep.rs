@@ -9,6 +9,8 @@
 //!
 //! * In a project directory, only a `.gitignore` that belongs to the project applies, so one left by a job protects
 //!   nothing. In other directories, a `.gitignore` applies if it is itself kept.
+//! * A directory that has left the project is removed with its ignored files, unless it is ignored itself. Otherwise,
+//!   Python would still import a deleted package whose directory holds only `__pycache__`.
 //! * No pattern protects the `.git` of a project directory, so a job's hooks and settings never reach the next job.
 
 use std::cell::LazyCell;
@@ -21,7 +23,7 @@ use std::path::{Path, PathBuf};
 use ignore::gitignore::Gitignore;
 use remuda_wire::agent::v1::{ProjectDone, ProjectOutcome};
 
-use super::files::{self, as_path, is_in_git_directory, parent_of};
+use super::files::{self, as_path, is_in_git_directory};
 use super::index::FileHashEntry;
 use super::rules::{Rules, ignore_decision, parse_ignore_file};
 use super::shorten_path_list;
@@ -42,6 +44,8 @@ struct StrayFileSweep<'a> {
     files: &'a HashMap<Vec<u8>, FileHashEntry>,
     /// The directories that contain project files.
     project_directories: HashSet<&'a [u8]>,
+    /// The directories that may have lost their last project file since the previous sync.
+    former_directories: HashSet<&'a [u8]>,
     rules: Rules,
     uses_gitignore: bool,
     /// The git ignore patterns that apply to the current directory, each with its own directory, in increasing order of
@@ -51,18 +55,15 @@ struct StrayFileSweep<'a> {
 }
 
 /// Removes everything below `root` that is neither one of `files` nor ignored, and returns what it removed and kept.
+/// `former_files` are the paths of the previous sync that a job or the user has since removed.
 pub(super) fn remove_stray_files(
     root: &Path,
     files: &HashMap<Vec<u8>, FileHashEntry>,
+    former_files: &[Vec<u8>],
     ignored: &ProjectDone,
 ) -> io::Result<ProjectOutcome> {
-    let mut project_directories = HashSet::from([&b""[..]]);
-    for path in files.keys() {
-        let mut directory = parent_of(path);
-        while let Some(new) = directory.filter(|directory| project_directories.insert(directory)) {
-            directory = parent_of(new);
-        }
-    }
+    let project_directories = files::directories_of(files.keys());
+    let former_directories = files::directories_of(former_files.iter());
 
     let mut rules = Rules::default();
     for file in &ignored.ignore_files {
@@ -72,8 +73,16 @@ pub(super) fn remove_stray_files(
     let git = vec![(PathBuf::new(), LazyIgnorePatterns::new(Box::new(move || parse_ignore_file(&excludes).0)))];
 
     let outcome = ProjectOutcome::default();
-    let mut sweep =
-        StrayFileSweep { top: root, files, project_directories, rules, uses_gitignore: ignored.git, git, outcome };
+    let mut sweep = StrayFileSweep {
+        top: root,
+        files,
+        project_directories,
+        former_directories,
+        rules,
+        uses_gitignore: ignored.git,
+        git,
+        outcome,
+    };
     sweep.sweep_directory(b"", 0)?;
     Ok(ProjectOutcome {
         removed_directories: shorten_path_list(sweep.outcome.removed_directories),
@@ -143,7 +152,7 @@ impl StrayFileSweep<'_> {
 
         let is_kept = if self.is_ignored(as_path(&path), is_directory) {
             true
-        } else if is_directory && depth < MAX_SWEEP_DEPTH {
+        } else if is_directory && depth < MAX_SWEEP_DEPTH && !self.former_directories.contains(&path[..]) {
             self.sweep_directory(&path, depth + 1)?;
             // The directory stays if anything in it was kept.
             fs::remove_dir(&place).is_err()

@@ -301,7 +301,7 @@ fn results_over_the_limit_are_counted_and_the_stream_stays_valid() {
     let collected = Arc::clone(&lines);
     let mut report = Report::new(move |line| collected.lock().unwrap().push(line));
     let mut stream = Vec::new();
-    send_results(&place, &["*".into()], Some(LIMIT as u64), &mut stream, &mut report).unwrap();
+    send_results(&place, SystemTime::UNIX_EPOCH, &["*".into()], Some(LIMIT as u64), &mut stream, &mut report).unwrap();
 
     let wanted =
         Wanted { top: pair.path("here"), paths: vec!["*".into()], since: SystemTime::now(), suffix: ".job".into() };

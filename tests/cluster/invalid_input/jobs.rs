@@ -38,7 +38,7 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
             .any("lease.granted_revision", "tells only how long an unseen grant is waited for")
     };
     let beyond = "beyond the end there is no output yet";
-    let passed_on = ["lease.granted_revision", "id", "stdout_offset", "stderr_offset", "wait", "ordered"];
+    let passed_on = ["lease.granted_revision", "id", "stdout_offset", "stderr_offset", "wait", "ordered", "stored"];
     let relayed = method("remuda.v1.JobService/GetJobOutput", json!({"output": {"lease": proof}}))
         .invalid_as("output.lease.worker", &["worker"], invalid_worker_names())
         .invalid_as("output.lease.epoch", &["epoch"], [0.into()])
@@ -103,6 +103,7 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
             .refused("OUTPUT_NOT_KEPT", &[("id", "../..".into())])
             .any("stdout_offset", beyond)
             .any("stderr_offset", beyond)
+            .any("stored", "only the caller knows what it has stored")
             .any("ordered", "both forms of the response are valid")
             .any("wait", "it is cut to its bounds"),
     ])

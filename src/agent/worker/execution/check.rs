@@ -1,5 +1,8 @@
 //! Validates the fields of execution requests before any state is consulted, and reports all violations at once.
 
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 use remuda_wire::agent::v1::{
     ExecuteRequest, LeaseProof, NamedExecution, PrepareRootRequest, SignalExecutionRequest, TerminalSize,
     WriteInputRequest, file_copy::Direction,
@@ -15,6 +18,8 @@ use crate::supervisor;
 use crate::transfer::is_below;
 
 const SIGPIPE: i32 = rustix::process::Signal::PIPE.as_raw();
+/// The valid timeouts of a command. The longest exceeds any lease, but cannot overflow a deadline.
+const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(365 * 24 * 3_600);
 
 /// The invalid fields found so far, each with a description of the problem.
 type FieldViolations = Vec<(&'static str, String)>;
@@ -125,6 +130,12 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
             violations
                 .push(("detach.results", "must have paths relative to the working directory, without `..`".to_owned()));
         }
+    }
+
+    if let Some(timeout) = request.timeout
+        && !Duration::try_from(timeout).is_ok_and(|timeout| TIMEOUT_RANGE.contains(&timeout))
+    {
+        violations.push(("timeout", "must be from 1 ms to 365 days".to_owned()));
     }
 
     if let Some(size) = request.terminal {

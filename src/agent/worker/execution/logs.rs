@@ -29,6 +29,9 @@ use crate::{cleanup, transfer};
 const MAX_CHUNK_BYTES: usize = 1 << 20;
 /// The maximum time for which a call waits for new output.
 const MAX_OUTPUT_WAIT: Duration = Duration::from_secs(5);
+/// How long a job stays unread after a download that the client will not confirm. The client may have failed to store
+/// the results, and its user needs time to notice that and to retry.
+const UNCONFIRMED_READ_DELAY: Duration = Duration::from_secs(3_600);
 
 impl Executions {
     /// Returns a job's paths, its record, and `true` if no more commands can be added to the job. Checks that the
@@ -84,7 +87,7 @@ impl OutputService for Executions {
         let usage = job.as_ref().and_then(|job| usage_to_proto(job.usage));
         let image = job.as_ref().and_then(|job| job.image.clone()).unwrap_or_default();
         let commands = job.into_iter().flat_map(|job| job.commands).map(command_to_proto).collect();
-        Ok(Response::new(ListCommandsResponse { commands, over, usage, image }))
+        Ok(Response::new(ListCommandsResponse { commands, over, usage, image, supports_timeout: true }))
     }
 
     #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "ReadOutput", worker, job))]
@@ -105,14 +108,18 @@ impl OutputService for Executions {
         let execution = lease.execution(id);
         let offsets = [request.stdout_offset, request.stderr_offset];
         let ordered = request.ordered;
+        let read_delay = match request.stored {
+            Some(true) if is_last_command => Some(Duration::ZERO),
+            None if is_last_command => Some(UNCONFIRMED_READ_DELAY),
+            _ => None,
+        };
         let wait = request.wait.and_then(|wait| Duration::try_from(wait).ok()).unwrap_or_default();
         let changes = command.running.then(|| Changes::of(&execution));
         let deadline = Instant::now() + wait.min(MAX_OUTPUT_WAIT);
 
         let response = loop {
             let execution = execution.clone();
-            let response =
-                run_blocking_io(move || read_next_output(&execution, offsets, ordered, is_last_command)).await?;
+            let response = run_blocking_io(move || read_next_output(&execution, offsets, ordered, read_delay)).await?;
             let Some(changes) = changes.as_ref().filter(|_| response == ReadOutputResponse::default()) else {
                 break response;
             };
@@ -129,13 +136,13 @@ impl OutputService for Executions {
     }
 }
 
-/// Reads a command's standard output and standard error from `offsets`, in order of arrival if `ordered` is set. For
-/// the job's final command (`is_last_command`), reaching the end also records that the job's output has been read.
+/// Reads a command's standard output and standard error from `offsets`, in order of arrival if `ordered` is set. If
+/// the offsets are at the end, the job counts as read after `read_delay`, unless that is `None`.
 fn read_next_output(
     execution: &LeasePaths,
     offsets: [u64; 2],
     ordered: bool,
-    is_last_command: bool,
+    read_delay: Option<Duration>,
 ) -> std::io::Result<ReadOutputResponse> {
     // Check the state before reading. A command that had ended by then has written all of its output.
     let is_running = matches!(execution_state(execution)?, ExecutionState::Running { .. });
@@ -155,19 +162,19 @@ fn read_next_output(
     }
 
     response.ended = !is_running && response == ReadOutputResponse::default();
-    if response.ended && is_last_command {
-        mark_read(execution);
+    if let Some(delay) = read_delay.filter(|_| response.ended) {
+        mark_read(execution, delay);
     }
     Ok(response)
 }
 
 /// Tells the host's archive of finished jobs that a client has read all output of a job's last command. A detached job
 /// may not be archived yet. It then counts as read only if no further command or result files will follow.
-fn mark_read(execution: &LeasePaths) {
+fn mark_read(execution: &LeasePaths, delay: Duration) {
     let host = execution.roots().host();
     let is_final = DetachedJob::read(&execution.execution(None))
         .is_some_and(|job| execution.execution_id() == (!job.results.is_empty()).then_some(RESULTS_EXECUTION_ID));
-    host.archive().mark_output_read(execution.epoch(), is_final && host.archives_job_output());
+    host.archive().mark_output_read(execution.epoch(), delay, is_final && host.archives_job_output());
 }
 
 fn command_to_proto(command: CommandRecord) -> JobCommand {

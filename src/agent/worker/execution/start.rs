@@ -1,6 +1,7 @@
 //! Starts a command once the worker's state machine has admitted it, and recognizes retries of the same request.
 
 use std::io;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use prost::Message as _;
@@ -15,7 +16,7 @@ use super::refusal::{already_exists_error, internal_error, job_interrupted_error
 use super::{Executions, check, detached, grant, job_lost, limits, refusal, root, terminal_size_from_proto, visits};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::DetachedJob;
-use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome, executions};
+use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome, TimeLimit, executions};
 use crate::transfer::Task;
 use crate::worker::state::{JobFact, JobVerdict};
 use crate::worker::{WorkerHandle, start_job};
@@ -114,7 +115,10 @@ impl Executions {
         let root = assigned.root.filter(|_| !supervisor::has_prepared_execution(&lease).unwrap_or(false));
         let pool_root = || root.map(|settings| self.workers.context().cleaner.root(&handle.name, &settings));
         let root = requested_root.map(Ok).or_else(pool_root).transpose();
+        let timeout = request.timeout.and_then(|timeout| timeout.try_into().ok());
+        let stop_grace = Duration::from_millis(assigned.stop_grace);
         let spec = JobSpec {
+            time_limit: timeout.map(|timeout| TimeLimit { timeout, stop_grace }),
             root: root.map_err(|error| internal_error(&error))?,
             digest,
             terminal: request.terminal.map(terminal_size_from_proto),

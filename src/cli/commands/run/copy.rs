@@ -38,6 +38,7 @@ use crate::error::Failure;
 use crate::signals::TerminationSignals;
 
 mod chunks;
+mod destination;
 mod errors;
 mod paths;
 mod project;

@@ -8,7 +8,7 @@ use remuda_wire::agent::v1::ExitStatus;
 use remuda_wire::image::NOT_FOUND_IN_IMAGE;
 
 use super::local_program::missing_on_worker_hint;
-use crate::commands::jobs::describe_out_of_memory;
+use crate::commands::jobs::{OUTPUT_LEFT_OPEN, describe_out_of_memory, describe_timeout};
 use crate::error::Failure;
 
 /// The exit status when Remuda itself fails, rather than the remote command. Like 126 (not executable) and 127 (not
@@ -67,12 +67,14 @@ pub(super) fn explain_exit(exit: &ExitStatus) {
     exit_notes(exit).into_iter().for_each(crate::output::streams::print_note);
 }
 
-/// Returns the lines that explain why a command could not be started, or that the job ran out of memory.
+/// Returns the lines that explain why a command could not be started or was killed, or that output is missing.
 pub(super) fn exit_notes(exit: &ExitStatus) -> Vec<String> {
     let notes = [
         (!exit.failure.is_empty()).then(|| format!("remuda: the job could not be started: {}", exit.failure)),
         not_found_hint(&exit.failure).map(|hint| format!("hint: {hint}")),
         exit.out_of_memory.as_ref().map(|oom| format!("remuda: {}", describe_out_of_memory(oom))),
+        exit.output_left_open.then(|| format!("remuda: {OUTPUT_LEFT_OPEN}")),
+        describe_timeout(exit).map(|timeout| format!("remuda: {timeout}")),
     ];
     notes.into_iter().flatten().collect()
 }

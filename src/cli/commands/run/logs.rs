@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use remuda_client::execution::Output;
-use remuda_wire::agent::v1::JobCommand;
+use remuda_wire::agent::v1::{ExitStatus, JobCommand};
 use remuda_wire::v1::job::State;
 use tokio::sync::mpsc;
 
@@ -43,10 +43,12 @@ async fn print_logs(context: &Context, args: &LogsArgs) -> Result<u8, Failure> {
     let mut printer = JobOutputPrinter::new(outputs);
 
     let mut is_lost = false;
+    let mut finished_reader = None;
     let printed = async {
         let mut reader = JobReader::find(context.client()?, args.job.as_deref(), args.follow).await?;
         let status = print_job_output(&mut reader, args, &mut printer).await;
         is_lost = args.follow && reader.is_lost();
+        finished_reader = (reader.has_read_main_command && args.tail.is_none()).then_some(reader);
         printer.reset_style().await.and(status)
     };
 
@@ -64,7 +66,12 @@ async fn print_logs(context: &Context, args: &LogsArgs) -> Result<u8, Failure> {
                         failure.print();
                         Ok(EXIT_REMUDA_FAILED)
                     }
-                    (None, status) => status,
+                    (None, status) => {
+                        if let Some(reader) = finished_reader.as_mut().filter(|_| status.is_ok()) {
+                            reader.confirm_stored("").await;
+                        }
+                        status
+                    }
                 },
                 signal = signals.next() => {
                     let _ = tokio::time::timeout(TERMINAL_RESET_TIMEOUT, errors.recv()).await;
@@ -138,6 +145,12 @@ async fn print_job_output(
     let other = any_oom.filter(|_| own.is_none_or(|own| own.out_of_memory.is_none()));
     for note in own.into_iter().chain(other).flat_map(exit_notes) {
         printer.note(&note).await?;
+    }
+
+    let is_incomplete = |exit: &ExitStatus| exit.output_left_open;
+    let mut printed_exits = commands.iter().filter(|command| command.readable).filter_map(|it| it.exit.as_ref());
+    if !own.into_iter().chain(other).any(is_incomplete) && printed_exits.any(is_incomplete) {
+        printer.note(&format!("remuda: {}", jobs::OUTPUT_LEFT_OPEN)).await?;
     }
 
     let job = reader.job().await.filter(|job| job.state() != State::Running);

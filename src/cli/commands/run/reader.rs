@@ -15,6 +15,7 @@ use crate::commands::jobs::{self, keys};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::output::formatting::short_name;
+use crate::output::streams::print_note;
 use crate::output::terminal::StatusLine;
 use crate::output::waiting;
 
@@ -36,6 +37,8 @@ pub(super) struct JobReader {
     follows: bool,
     is_lost: bool,
     has_responded: bool,
+    /// Whether [`Self::read_in_order`] has reached the end of the output of the job's main command.
+    pub(super) has_read_main_command: bool,
 }
 
 impl JobReader {
@@ -59,7 +62,15 @@ impl JobReader {
                 Err(failure) => return Err(failure),
             },
         };
-        let reader = Self { client, key, logs: None, follows, is_lost: false, has_responded: false };
+        let reader = Self {
+            client,
+            key,
+            logs: None,
+            follows,
+            is_lost: false,
+            has_responded: false,
+            has_read_main_command: false,
+        };
         if name.is_none() {
             reader.job().await.map(require_output).transpose()?;
         }
@@ -96,7 +107,19 @@ impl JobReader {
         offsets: [u64; 2],
         wait: bool,
     ) -> Result<ReadOutputResponse, Failure> {
-        self.call(async |logs| logs.read_in_order(id, offsets, wait).await).await
+        let response = self.call(async |logs| logs.read_in_order(id, offsets, wait).await).await?;
+        self.has_read_main_command |= id.is_empty() && response.ended;
+        Ok(response)
+    }
+
+    /// Tells the agent that all output of the command `id` has been stored, so that its host need not keep it.
+    pub(super) async fn confirm_stored(&mut self, id: &str) {
+        self.follows = false;
+        if let Err(failure) = self.call(async |logs| logs.confirm_stored(id).await).await
+            && failure.reason() != Some(reasons::OUTPUT_NOT_KEPT.name)
+        {
+            print_note(format_args!("warning: cannot mark the job as read: {}", failure.message()));
+        }
     }
 
     async fn call<T>(&mut self, call: impl AsyncFn(&Logs) -> Result<T, Error>) -> Result<T, Failure> {
@@ -105,7 +128,7 @@ impl JobReader {
         let mut is_renewed = false;
 
         loop {
-            let logs = self.logs.take().map_or_else(|| self.client.logs(&self.key), Ok);
+            let logs = self.logs.take().map_or_else(|| self.client.logs(&self.key).map(Logs::with_confirmation), Ok);
             let answer = match logs {
                 Ok(logs) => call(self.logs.insert(logs)).await,
                 Err(error) => Err(error),

@@ -14,10 +14,11 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
-use remuda_wire::agent::v1::OutOfMemory;
+use remuda_wire::agent::v1::{ExitStatus, OutOfMemory};
 use serde_json::json;
 
-use super::exit_status::EXIT_REMUDA_FAILED;
+use super::exit_status::{EXIT_REMUDA_FAILED, job_exit_code};
+use crate::commands::jobs::describe_timeout;
 use crate::error::{self, Failure};
 
 /// The facts about a run that are collected for the status file.
@@ -28,12 +29,8 @@ pub(super) struct StatusReport {
     pub(super) job: Option<String>,
     /// The worker that was leased for the job.
     pub(super) worker: Option<String>,
-    /// The job's own exit status, if known.
-    pub(super) job_status: Option<u8>,
-    /// The reason why the command could not be started on the worker.
-    pub(super) not_started: Option<String>,
-    /// The job's processes that the kernel killed for lack of memory, if any.
-    pub(super) out_of_memory: Option<OutOfMemory>,
+    /// How the job's command ended, if that is known.
+    pub(super) exit: Option<ExitStatus>,
 }
 
 impl StatusReport {
@@ -48,24 +45,37 @@ impl StatusReport {
     /// Writes the outcome of the run to the status file, if there is one.
     pub(super) fn write(self, result: &Result<u8, Failure>) -> Result<(), Failure> {
         let Some(mut file) = self.file else { return Ok(()) };
+        let job_status = self.exit.as_ref().filter(|exit| exit.exceeded_timeout.is_none()).and_then(job_exit_code);
+        let exit = self.exit.unwrap_or_default();
+
         let failure = match result {
             Err(failure) => {
                 Some(json!({ "reason": failure.reason(), "status": failure.status(), "message": failure.message() }))
             }
-            Ok(_) => self.not_started.map(
-                |why| json!({ "reason": null, "status": error::EXIT_OTHER, "message": format!("not started: {why}") }),
-            ),
+            Ok(status) => match describe_timeout(&exit) {
+                Some(message) => Some(json!({ "reason": "JOB_TIMED_OUT", "status": status, "message": message })),
+                None if exit.failure.is_empty() => None,
+                None => {
+                    let message = format!("not started: {}", exit.failure);
+                    Some(json!({ "reason": null, "status": error::EXIT_OTHER, "message": message }))
+                }
+            },
         };
+
         let mut text = json!({
             "exitStatus": result.as_ref().copied().unwrap_or(EXIT_REMUDA_FAILED),
             "job": self.job,
             "worker": self.worker,
-            "jobStatus": self.job_status,
+            "jobStatus": job_status,
             "failure": failure,
         });
-        if let Some(OutOfMemory { kills, limit_bytes }) = self.out_of_memory {
+        if let Some(OutOfMemory { kills, limit_bytes }) = exit.out_of_memory {
             text["outOfMemory"] = json!({ "kills": kills, "limitBytes": (limit_bytes > 0).then_some(limit_bytes) });
         }
+        if exit.output_left_open {
+            text["outputLeftOpen"] = json!(true);
+        }
+
         let written = file.write_all(format!("{text}\n").as_bytes());
         written.map_err(|error| Failure::other(format!("cannot write the status file: {error}")))
     }

@@ -167,10 +167,21 @@ class Command:
         if exit_status.failure.startswith("NOT_FOUND"):
             raise FileNotFoundError(errno.ENOENT, "no such program on the worker", self._executable)
         if exit_status.failure.startswith("NOT_EXECUTABLE"):
-            raise PermissionError(errno.EACCES, "not executable on the worker", self._executable)
+            raise _execution_error(exit_status.failure, self._executable)
         if exit_status.failure:
             raise OSError(exit_status.failure)
         return -exit_status.signal or exit_status.code
+
+
+def _execution_error(failure: str, executable: str) -> OSError:
+    """Return the error for a program that exists but could not be executed, with the cause that the agent reported."""
+    cause = re.search(r": ([^:]+) \(os error (\d+)\)$", failure)
+    if cause and int(cause[2]) == errno.E2BIG:
+        return OSError(errno.E2BIG, cause[1], executable)
+
+    # Callers catch `PermissionError` for every problem with the file itself.
+    detail = f": {cause[1]}" if cause else ""
+    return PermissionError(errno.EACCES, f"not executable on the worker{detail}", executable)
 
 
 class _LaunchErrorFilter:

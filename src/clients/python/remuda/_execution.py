@@ -230,6 +230,7 @@ class Execution:
                 while part := await stream.read():
                     if part.HasField("exit"):
                         _warn_of_oom_kills(self._lease.worker, part.exit)
+                        _warn_of_open_output(self._lease.worker, part.exit)
                         await self._remove_output()
                         return part.exit
                     if part.HasField("stdout"):
@@ -393,6 +394,14 @@ async def _wrong_agent_note(cluster: Cluster, worker: str, epoch: int, endpoint:
                 " set `listen` and `advertise` of the worker's agent to an address that clients can reach"
             )
     return ""
+
+
+def _warn_of_open_output(worker: str, exit_status: execution_pb2.ExitStatus) -> None:
+    """Log a warning if the agent stopped waiting for the output of the command's background processes."""
+    if exit_status.output_left_open:
+        log.warning(
+            "a background process on %s kept the command's output open, and its later output was not collected", worker
+        )
 
 
 def _warn_of_oom_kills(worker: str, exit_status: execution_pb2.ExitStatus) -> None:

@@ -411,7 +411,7 @@ export interface JobCommand {
   stderrBytes?: string;
   readable?: boolean;
   results?: string[];
-  exit?: { outOfMemory?: OutOfMemory };
+  exit?: { outOfMemory?: OutOfMemory; outputLeftOpen?: boolean; exceededTimeout?: string };
 }
 
 export interface JobUsage {

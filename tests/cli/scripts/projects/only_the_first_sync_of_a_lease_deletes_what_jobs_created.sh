@@ -5,6 +5,7 @@
 mkdir -p a/deep b; touch a/deep/f b/f; commit
 remuda acquire -- sh -c 'remuda exec . -- sh -c "mkdir build; touch build/cache b/made; echo job > README"
   remuda cp README :copied; rm -r a b; remuda exec . -- sh -c "find * | sort | xargs; cat README"'
+#> warning: on the worker: b: is no longer in the project, but stays because a job left files in it
 #> README b b/made build build/cache copied
 #> x
 
@@ -12,6 +13,11 @@ remuda acquire -- sh -c 'remuda exec . -- sh -c "mkdir build; touch build/cache 
 remuda run . -- mkdir -p build/deep; typed 'remuda run . -- ls'
 #> default/w-1: {}; deleted build/ (not ignored)
 #> README
+
+## a deleted package goes with its ignored files
+echo __pycache__/ > .gitignore; mkdir legacy; touch legacy/__init__.py; remuda run . -- mkdir {.,legacy}/__pycache__
+rm -r legacy; remuda run . -- ls -m
+#> README, __pycache__
 
 ## without git, everything is sent and .gitignore still protects build products
 rm -rf .git; echo '*.o' > .gitignore; touch local.o

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use remuda_client::execution::Execution;
 use remuda_client::{CallOptions, Client, Error, Lease, LeaseKey, Outcome, reason};
-use remuda_transfer::project::{self, Progress, Sent, Source, Wanted, is_in_git_directory};
+use remuda_transfer::project::{self, Destination, Progress, Sent, Source, Wanted, is_in_git_directory};
 use remuda_transfer::{Report, shown};
 use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ProjectOutcome, ReceivedProject, SentResults};
@@ -22,6 +22,7 @@ use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::mpsc;
 
 use super::chunks::{ChunkReader, ChunkWriter};
+use super::destination::ResultDirectory;
 use super::errors::CopyErrors;
 use super::{
     CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, new_execution_id, read_remote_output,
@@ -102,6 +103,15 @@ impl JobFiles {
     /// Returns the paths to download after the command.
     pub(in crate::commands::run) fn results(&self) -> Vec<Vec<u8>> {
         self.results.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect()
+    }
+
+    /// Records where the results of a detached job belong, if it has any.
+    pub(in crate::commands::run) fn save_destination(&self, key: &LeaseKey) {
+        if !self.results.is_empty()
+            && let Err(failure) = ResultDirectory::of_command(self.project(), self.began).save(key)
+        {
+            print_note(format_args!("warning: cannot record where the results belong: {}", failure.message()));
+        }
     }
 
     /// Uploads the project and returns a short summary of the transfer, or `None` if there is no project.
@@ -212,9 +222,8 @@ impl JobFiles {
             return Ok(());
         }
 
-        let top = self.project.as_ref().map_or_else(|| PathBuf::from("."), |project| project.top.clone());
         let wanted =
-            Wanted { top, paths: self.results.clone(), since: self.began, suffix: conflict_suffix(lease.key()) };
+            ResultDirectory::of_command(self.project(), self.began).prepare_fetch(lease.key(), self.results.clone());
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| download_results(execution, wanted, busy).await).await?;
         let fetched = fetched.ok_or_else(|| agent_too_old_error(lease))?;
@@ -228,12 +237,6 @@ impl JobFiles {
         }
         Ok(())
     }
-}
-
-/// Returns the suffix that is added to the name of a downloaded file when it must not overwrite the local one.
-pub(super) fn conflict_suffix(key: &LeaseKey) -> String {
-    let is_unsafe = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
-    format!(".{}", key.job.as_str().replace(is_unsafe, "-"))
 }
 
 /// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
@@ -364,7 +367,7 @@ async fn exchange_project<T: Send + 'static>(
 /// to support this.
 async fn download_results(
     execution: &Execution,
-    wanted: Wanted,
+    (wanted, destination): (Wanted, Destination),
     busy: mpsc::Sender<()>,
 ) -> Result<Option<Vec<PathBuf>>, Failure> {
     let paths = wanted.paths.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect();
@@ -374,7 +377,7 @@ async fn download_results(
     let errors = CopyErrors::default();
     let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
-        project::fetch(&wanted, ChunkReader::new(arrived), report)
+        project::fetch_into(&wanted, &destination, ChunkReader::new(arrived), report)
     });
     let is_sent = read_remote_output(execution, &errors, async move |data| chunks.send(data).await.is_ok()).await;
     let written = join_copy_thread(writing).await;
@@ -383,6 +386,6 @@ async fn download_results(
         Ok((fetched, missing)) => errors.finish(missing > 0 || !is_sent).map(|()| Some(fetched)),
         // The worker has already reported the cause.
         Err(_) if !is_sent && !errors.is_empty() => errors.finish(true).map(|()| None),
-        Err(error) => Err(copy_failure(&error)),
+        Err(error) => errors.finish(false).and(Err(copy_failure(&error))),
     }
 }

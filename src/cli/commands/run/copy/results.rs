@@ -6,17 +6,17 @@
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use remuda_transfer::project::{self, Wanted};
+use remuda_transfer::project;
 use remuda_transfer::shown;
 use remuda_wire::agent::v1::JobCommand;
 use tokio::sync::mpsc;
 
 use super::chunks::ChunkReader;
+use super::destination::ResultDirectory;
 use super::errors::CopyErrors;
-use super::project::conflict_suffix;
 use super::{MAX_CHUNKS_IN_FLIGHT, PARTIAL_COPY_CLEANUP_TIMEOUT, copy_failure, join_copy_thread, spawn_copy_thread};
 use crate::args::{Context, JobNameArgs};
 use crate::commands::run::reader::JobReader;
@@ -25,7 +25,7 @@ use crate::error::Failure;
 use crate::output;
 use crate::output::formatting;
 use crate::output::terminal::StatusLine;
-use crate::project::{Project, resolve_fetch_path};
+use crate::project::resolve_fetch_path;
 use crate::signals::TerminationSignals;
 
 /// The interval at which an unfinished job is polled.
@@ -58,13 +58,17 @@ async fn download_results(
     // The host reports which paths were requested. Validate them like `--fetch` arguments, because the host is not
     // trusted.
     let paths = results.results.iter().map(|path| resolve_fetch_path("", Path::new(&OsString::from_vec(path.clone()))));
-    let top = Project::find(Path::new(".")).map_or_else(|_| PathBuf::from("."), |project| project.top);
-    let wanted = Wanted { top, paths: paths.collect::<Result<_, _>>()?, since, suffix: conflict_suffix(&reader.key) };
+    let paths = paths.collect::<Result<_, _>>()?;
+    let directory = match ResultDirectory::load(&reader.key) {
+        Some(recorded) => recorded,
+        None => ResultDirectory::guess(&reader.key, reader.job().await.as_ref(), since),
+    };
+    let (wanted, destination) = directory.prepare_fetch(&reader.key, paths);
 
     let errors = CopyErrors::default();
     let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let writing = spawn_copy_thread(Some(cleanup_guard), &errors, move |report| {
-        project::fetch(&wanted, ChunkReader::new(arrived), report)
+        project::fetch_into(&wanted, &destination, ChunkReader::new(arrived), report)
     });
 
     let mut offsets = [0; 2];
@@ -97,15 +101,26 @@ async fn download_results(
         .for_each(|line| errors.report(remuda_daemon::escape::line(line).into_owned()));
 
     let was_interrupted = results.exit.as_ref().is_none_or(|exit| exit.signal != 0);
-    let (fetched, missing) = join_copy_thread(writing).await.map_err(|error| match error.kind() {
+    let written = join_copy_thread(writing).await;
+    if written.is_err() {
+        // Print any warning that was held back, because it may say where a replaced file is.
+        errors.finish(false)?;
+    }
+    let (fetched, missing) = written.map_err(|error| match error.kind() {
         ErrorKind::UnexpectedEof if was_interrupted => Failure::other(
             "the host was interrupted while it collected the results; the files that it had finished were fetched, \
              and larger ones are missing",
         ),
         _ => copy_failure(&error),
     })?;
+
+    if missing == 0 {
+        reader.confirm_stored(&results.id).await;
+    }
     errors.finish(missing > 0 || results.exit.as_ref().is_none_or(|exit| shell_status(exit) != 0))?;
-    fetched.iter().try_for_each(|path| output::print_line(&shown(path)))
+
+    let prefix = if directory.is_current() { Path::new("") } else { &directory.path };
+    fetched.iter().try_for_each(|path| output::print_line(&shown(&prefix.join(path))))
 }
 
 /// Waits for a detached job to finish. Returns the command that collected its `--fetch` files on the worker, and the

@@ -169,10 +169,15 @@ function outputReader(container, job) {
       one.ended = Boolean(response.ended);
     }
     const outOfMemory = all.findLast((command) => command.exit?.outOfMemory)?.exit?.outOfMemory;
+    const timeout = all.find((command) => command.exit?.exceededTimeout)?.exit?.exceededTimeout;
     refill(
       note,
       last.length ? null : h("p", { class: "dim" }, "It has started no command yet."),
       outOfMemory ? h("p", {}, describeOutOfMemory(outOfMemory)) : null,
+      timeout ? h("p", {}, `The job exceeded its timeout of ${formatDuration(seconds(timeout))}.`) : null,
+      all.some((command) => command.exit?.outputLeftOpen)
+        ? h("p", {}, "A background process kept the output open, and its later output was not collected.")
+        : null,
       usage ? h("p", { class: "dim" }, describeUsage(usage)) : null,
     );
     done = over && [...shown.values()].every(({ ended }) => ended);

@@ -1,0 +1,79 @@
+//! The state of a worker's directory before a command, which tells the command's results from other files.
+//!
+//! The project's files are known from the index of the last sync. Caches can hold millions of other files, so those are
+//! not listed in advance, but recognized by a ctime before the command's start.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ffi::OsString;
+use std::fs::{self, Metadata};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use super::ProjectLocation;
+use super::files::{self, as_path, is_in_git_directory};
+use super::index::{ContentHash, FileHashEntry, FileHashIndex, SigningKey, changed_at};
+use crate::pattern;
+
+/// The files that a command was given, and the time at which it started.
+pub(super) struct Baseline<'a> {
+    top: &'a Path,
+    started: SystemTime,
+    project_files: HashMap<Vec<u8>, FileHashEntry>,
+    /// The hashes of the project files that are no longer at their paths, computed on first use.
+    missing_hashes: OnceCell<HashSet<ContentHash>>,
+}
+
+impl<'a> Baseline<'a> {
+    /// Loads the state after the lease's last sync, or at `job_start` if the lease has no project.
+    pub(super) fn load(location: &'a ProjectLocation, job_start: SystemTime) -> Self {
+        // The signature cannot be checked without the client's key, but a job controls its own results anyway.
+        let index = FileHashIndex::load(&location.list, &SigningKey::default());
+        let (started, project_files) = match fs::metadata(&location.list) {
+            Ok(saved) if index.lease == location.lease => (changed_at(&saved), index.files),
+            _ => (job_start, HashMap::new()),
+        };
+        Self { top: &location.folder, started, project_files, missing_hashes: OnceCell::new() }
+    }
+
+    /// Returns the hash of the version of a file that the client sent, or `None` if it is not a project file.
+    pub(super) fn sent_hash(&self, path: &Path) -> Option<ContentHash> {
+        self.project_files.get(path.as_os_str().as_bytes()).map(|entry| entry.hash)
+    }
+
+    /// Returns the time of a file's last change, or `None` if the command wrote it. `source` has the file's contents.
+    pub(super) fn unchanged_since(&self, path: &Path, source: &Path, metadata: &Metadata) -> Option<SystemTime> {
+        let changed = changed_at(metadata);
+        // A sync can write a file and the index in the same tick of the clock. The client also compares the hash of a
+        // project file, so it notices a change that the command made in that tick.
+        let is_unchanged = match self.sent_hash(path) {
+            Some(_) => changed <= self.started,
+            None => changed < self.started && !self.is_moved_project_file(source, metadata),
+        };
+        is_unchanged.then_some(changed)
+    }
+
+    /// Returns the project files that match one of these patterns, and that the command has deleted or renamed.
+    pub(super) fn deleted_files(&self, patterns: &[OsString]) -> BTreeSet<PathBuf> {
+        let is_requested =
+            |path: &&Path| patterns.iter().any(|pattern| pattern::matches_path_or_parent(Path::new(pattern), path));
+        let paths = self.project_files.keys().filter(|path| !is_in_git_directory(path)).map(|path| as_path(path));
+        paths.filter(is_requested).filter(|path| self.is_missing(path)).map(Path::to_owned).collect()
+    }
+
+    /// Returns `true` if a file has the contents of a project file that is missing. Renaming a directory does not change
+    /// the ctimes of the files in it.
+    fn is_moved_project_file(&self, source: &Path, metadata: &Metadata) -> bool {
+        let missing_hashes = self.missing_hashes.get_or_init(|| {
+            let missing = self.project_files.iter().filter(|(path, _)| self.is_missing(as_path(path)));
+            missing.map(|(_, entry)| entry.hash).collect()
+        });
+        !missing_hashes.is_empty()
+            && files::hash_file(source, metadata).is_ok_and(|hash| missing_hashes.contains(&hash))
+    }
+
+    fn is_missing(&self, path: &Path) -> bool {
+        self.top.join(path).symlink_metadata().is_err()
+    }
+}

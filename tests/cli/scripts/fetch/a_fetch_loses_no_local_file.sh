@@ -1,0 +1,55 @@
+# Tests where results go, and what happens to the local files at their paths. `tests/results` covers random projects.
+#: dev --workers 1
+#: use basics
+
+## a job without a project, in a subdirectory
+mkdir sub; echo mine > notes; cd sub; quiet remuda run -d --fetch notes -- sh -c 'echo job > notes'
+remuda fetch; cat notes ../notes
+#> notes
+#> job
+#> mine
+
+## a project without git, fetched from its parent
+rm -rf .git; cd ..; echo mine > out; quiet remuda run shop -d --fetch out -- sh -c 'echo job > out'
+remuda fetch; cat shop/out out
+#> /{}/shop/out
+#> job
+#> mine
+
+## a project that has been deleted
+quiet remuda run . -d --fetch README -- sh -c 'echo job > README'; cd ..; rm -rf shop; echo mine > README
+exits 1 'may belong to another project' remuda fetch; cat README
+#> mine
+
+## a file that the job never saw is saved, but an earlier result is not
+echo .env > .gitignore; echo mine > .env
+for text in one two; do remuda run . --job env --fetch .env -- sh -c "echo $text > .env"; done
+#> warning: .env: was replaced; your version is in /{}/remuda/replaced/env.{}
+cat .env; find ~ -path '*/replaced/env.*' -type f -exec cat {} +
+#> two
+#> mine
+
+## a product that is up to date replaces an older result, but not the user's file
+echo app > .gitignore; remuda run . --fetch app -- sh -c 'echo 1 > app'; remuda run . -- sh -c 'echo 2 > app'
+remuda run . --fetch app -- true; cat app
+#> warning: on the worker: app: is left over {}
+#> 2
+echo mine > app; exits 0 'app: was kept' remuda run . --fetch app -- true; cat app
+#> mine
+
+## a report that was sent with the project is not taken for a result
+echo PASS > report; remuda run . --fetch report -- true
+#> warning: on the worker: report: is as you sent it; the job wrote nothing there
+
+## a private file stays private, and a link stays a link
+touch secret; chmod 600 secret; ln -s README link; remuda run . --fetch '*' -- sh -c 'echo new > secret'
+stat -c %a secret; readlink link
+#> 600
+#> README
+
+## a conflict does not replace the copy from an earlier one
+quiet remuda run . -d --job fmt --fetch README -- sh -c 'echo job > README'; echo mine > README; echo half > README.fmt
+quiet remuda fetch; quiet remuda fetch; cat README*
+#> mine
+#> half
+#> job
