@@ -46,6 +46,8 @@ class Fetch:
     messages: str
     conflict_copies: dict
     backups: set
+    recent_contents: set
+    """The contents that the user has written since the previous job."""
 
     def says(self, path, text):
         return f"{path}: {text}" in self.messages
@@ -97,7 +99,11 @@ def check_file(path, file, fetch):
             assert fetch.says(path, "was deleted by the job"), f"unreported deletion: {path}"
         if file.after_fetch != file.before_fetch:
             assert generate.is_ignored(path), f"a local change was undone: {path}"
-            assert not is_users, f"a leftover replaced the user's file: {path}"
+            if is_users:
+                assert file.before_fetch.contents not in fetch.recent_contents, (
+                    f"a leftover replaced a newer file: {path}"
+                )
+                assert file.before_fetch in fetch.backups, f"a leftover destroyed the user's file: {path}"
             assert fetch.says(path, "is left over"), f"unnamed leftover: {path}"
         return
 
@@ -128,6 +134,8 @@ class Step:
         self.command = ["bash", "-c", generate.job(random)]
         self.start = random.choice([".", "sub"])
 
+        self.earlier_contents = {file.contents for file in snapshot(project).values()}
+        generate.edit(random, project)
         self.at_start = snapshot(project)
         self.before_fetch = self.at_start
         self.touched = set()
@@ -180,7 +188,8 @@ class Step:
         copies = {path.removesuffix(suffix): after.pop(path) for path in list(after) if path.endswith(suffix)}
         assert copies.keys() <= self.touched, "a conflict without a local change"
         backups = Path(self.dev.environment["XDG_STATE_HOME"]).glob(f"remuda/replaced/{self.name}.*")
-        fetch = Fetch(messages, copies, {file for backup in backups for file in snapshot(backup).values()})
+        recent = {file.contents for file in self.before_fetch.values()} - self.earlier_contents
+        fetch = Fetch(messages, copies, {file for backup in backups for file in snapshot(backup).values()}, recent)
 
         trees = [self.at_start, self.sent, self.produced, self.before_fetch, after]
         for path in sorted(set().union(*trees)):
@@ -212,7 +221,6 @@ def test_a_job_gives_the_same_results_as_a_local_run(dev, seed):
         run(dev, top, "git", "init").check_returncode()
 
     for number in range(STEPS):
-        generate.edit(random, project)
         step = Step(dev, random, project, f"seed-{seed}-{number}")
         if random.randrange(6) == 0:
             step.compare_python()

@@ -29,12 +29,12 @@ pub struct TimeLimit {
 pub(super) struct TimeoutTimer {
     limit: TimeLimit,
     next_signal_at: Instant,
-    has_expired: bool,
+    last_signal: Option<Signal>,
 }
 
 impl TimeoutTimer {
     pub(super) fn start(limit: TimeLimit, now: Instant) -> Self {
-        Self { limit, next_signal_at: now + limit.timeout, has_expired: false }
+        Self { limit, next_signal_at: now + limit.timeout, last_signal: None }
     }
 
     pub(super) fn deadline(&self) -> Instant {
@@ -47,15 +47,20 @@ impl TimeoutTimer {
             return None;
         }
 
-        let signal = if self.has_expired { Signal::KILL } else { Signal::TERM };
-        self.has_expired = true;
+        let signal = if self.last_signal.is_some() { Signal::KILL } else { Signal::TERM };
+        self.last_signal = Some(signal);
         self.next_signal_at = now + self.limit.stop_grace.max(MIN_GRACE_PERIOD);
         Some(signal)
     }
 
     /// Returns the timeout if the command has been signalled for exceeding it.
     pub(super) fn exceeded_timeout(&self) -> Option<Duration> {
-        self.has_expired.then_some(self.limit.timeout)
+        self.last_signal.map(|_| self.limit.timeout)
+    }
+
+    /// Returns `true` between SIGTERM and SIGKILL.
+    pub(super) fn is_in_grace_period(&self) -> bool {
+        self.last_signal == Some(Signal::TERM)
     }
 }
 

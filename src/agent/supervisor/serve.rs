@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use remuda_wire::image::NOT_FOUND_IN_IMAGE;
 use rustix::process::{Signal, WaitOptions};
@@ -82,6 +82,7 @@ pub(crate) fn supervise(directory: &Path, lease: &Path) -> ExitCode {
 struct EndingJob {
     code: i32,
     signal: i32,
+    took: Duration,
     timer: LateOutputTimer,
 }
 
@@ -226,7 +227,7 @@ impl Supervisor {
 
         loop {
             let is_childless = self.reap()?;
-            let deadline = if self.exited { self.finish_if_output_has_ended() } else { self.enforce_timeout() };
+            let deadline = self.enforce_timeout(is_childless).or_else(|| self.finish_if_output_has_ended());
             if is_childless && self.ending.is_none() && self.pending_exit.is_none() {
                 // A background process may have written something just before it exited.
                 self.out.drain();
@@ -287,7 +288,7 @@ impl Supervisor {
         self.out.drain();
         self.err.drain();
         let timer = LateOutputTimer::start(self.output_bytes(), Instant::now());
-        self.ending = Some(EndingJob { code, signal, timer });
+        self.ending = Some(EndingJob { code, signal, took: self.begun.elapsed(), timer });
 
         if self.is_host_stopping.load(Ordering::SeqCst)
             && let Err(error) = interruption::mark_interrupted(&self.folder)
@@ -296,16 +297,39 @@ impl Supervisor {
         }
     }
 
-    /// Signals the job if it has exceeded its timeout. Returns the time of the next signal, if it has a timeout.
-    fn enforce_timeout(&mut self) -> Option<Instant> {
+    /// Signals the job if it has exceeded its timeout. Returns the time of the next signal, if one may be needed.
+    fn enforce_timeout(&mut self, is_childless: bool) -> Option<Instant> {
         let timer = self.timeout.as_mut()?;
+        // A shell dies from SIGTERM at once, but its children need the grace period to save their results.
+        if self.exited && (is_childless || !timer.is_in_grace_period()) {
+            return None;
+        }
+
         let signal = timer.take_due_signal(Instant::now());
         let deadline = timer.deadline();
-
-        if let Some(number) = signal.and_then(|signal| u8::try_from(signal.as_raw()).ok()) {
-            self.forward_signal(number);
+        if let Some(Err(error)) = signal.map(|signal| self.signal_all_processes(signal)) {
+            log_line(&format!("cannot signal the job after its timeout: {error}"));
+        }
+        if signal == Some(Signal::KILL) && self.ending.is_some() {
+            // The killed processes need a moment to close the output.
+            let timer = LateOutputTimer::start(self.output_bytes(), Instant::now());
+            self.ending = self.ending.take().map(|ending| EndingJob { timer, ..ending });
+            return None;
         }
         Some(deadline)
+    }
+
+    /// Sends a signal to every process of the job, including those that have left its process group.
+    fn signal_all_processes(&self, signal: Signal) -> io::Result<()> {
+        let own = process::own()?;
+        let init = self.init.as_ref().map(|init| init.pid.as_raw_nonzero().get());
+        let mut processes = Vec::from_iter(process::descendants(&process::all()?.processes, &[own]));
+        // Parents usually have lower ids. A shell that saw its child die first would start its next command.
+        processes.sort_unstable_by_key(|id| id.pid);
+
+        let job = processes.into_iter().filter(|id| *id != own && Some(id.pid) != init);
+        let results: Vec<_> = job.map(|id| process::signal(id, signal, false)).collect();
+        results.into_iter().try_for_each(|result| result.map(drop))
     }
 
     /// Records the exit status once the job's output is closed, or has been open for too long. Until then, returns the
@@ -326,7 +350,7 @@ impl Supervisor {
             return Some(deadline);
         }
 
-        self.set_exit(ending.code, ending.signal, String::new());
+        self.set_exit(ending.code, ending.signal, ending.took, String::new());
         self.record_exit();
         None
     }
@@ -381,17 +405,16 @@ impl Supervisor {
             SpawnError::Containment(error) => (EXIT_WORKER_FAILED, format!("{reason}: {error}")),
         };
         self.exited = true;
-        self.set_exit(i32::from(code), 0, failure);
+        self.set_exit(i32::from(code), 0, self.begun.elapsed(), failure);
     }
 
-    fn set_exit(&mut self, code: i32, signal: i32, failure: String) {
+    fn set_exit(&mut self, code: i32, signal: i32, took: Duration, failure: String) {
         failpoint::hit("agent.supervisor.before_exit_record");
 
         // A job that handles SIGTERM may exit with 0, although its work is unfinished.
         let exceeded_timeout = self.timeout.as_ref().and_then(TimeoutTimer::exceeded_timeout);
         let (code, signal) = if exceeded_timeout.is_some() { (EXIT_TIMED_OUT, 0) } else { (code, signal) };
 
-        let took = self.begun.elapsed();
         let stdout_bytes = self.out.spool.end();
         let stderr_bytes = self.err.spool.end();
         let stdin_bytes = Some(self.input.bytes_read());

@@ -1,7 +1,7 @@
-//! The state of a worker's directory before a command, which tells the command's results from other files.
+//! The state of a worker's directory before a job, which tells the job's results from other files.
 //!
 //! The project's files are known from the index of the last sync. Caches can hold millions of other files, so those are
-//! not listed in advance, but recognized by a ctime before the command's start.
+//! not listed in advance, but recognized by a ctime before the job's start.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -16,25 +16,26 @@ use super::files::{self, as_path, is_in_git_directory};
 use super::index::{ContentHash, FileHashEntry, FileHashIndex, SigningKey, changed_at};
 use crate::pattern;
 
-/// The files that a command was given, and the time at which it started.
+/// The files that a job was given, and the time at which it started.
 pub(super) struct Baseline<'a> {
     top: &'a Path,
-    started: SystemTime,
+    job_start: SystemTime,
+    /// The time at which the last sync ended.
+    synced: SystemTime,
     project_files: HashMap<Vec<u8>, FileHashEntry>,
     /// The hashes of the project files that are no longer at their paths, computed on first use.
     missing_hashes: OnceCell<HashSet<ContentHash>>,
 }
 
 impl<'a> Baseline<'a> {
-    /// Loads the state after the lease's last sync, or at `job_start` if the lease has no project.
+    /// Loads the files of the lease's last sync. There are none if the lease has no project.
     pub(super) fn load(location: &'a ProjectLocation, job_start: SystemTime) -> Self {
         // The signature cannot be checked without the client's key, but a job controls its own results anyway.
-        let index = FileHashIndex::load(&location.list, &SigningKey::default());
-        let (started, project_files) = match fs::metadata(&location.list) {
-            Ok(saved) if index.lease == location.lease => (changed_at(&saved), index.files),
-            _ => (job_start, HashMap::new()),
-        };
-        Self { top: &location.folder, started, project_files, missing_hashes: OnceCell::new() }
+        let mut index = FileHashIndex::load(&location.list, &SigningKey::default());
+        index.files.retain(|_, entry| index.lease == location.lease && *entry != FileHashEntry::REMOVED);
+
+        let synced = fs::metadata(&location.list).map_or(job_start, |saved| changed_at(&saved));
+        Self { top: &location.folder, job_start, synced, project_files: index.files, missing_hashes: OnceCell::new() }
     }
 
     /// Returns the hash of the version of a file that the client sent, or `None` if it is not a project file.
@@ -42,19 +43,19 @@ impl<'a> Baseline<'a> {
         self.project_files.get(path.as_os_str().as_bytes()).map(|entry| entry.hash)
     }
 
-    /// Returns the time of a file's last change, or `None` if the command wrote it. `source` has the file's contents.
+    /// Returns the time of a file's last change, or `None` if the job wrote it. `source` has the file's contents.
     pub(super) fn unchanged_since(&self, path: &Path, source: &Path, metadata: &Metadata) -> Option<SystemTime> {
         let changed = changed_at(metadata);
         // A sync can write a file and the index in the same tick of the clock. The client also compares the hash of a
-        // project file, so it notices a change that the command made in that tick.
+        // project file, so it notices a change that the job made in that tick.
         let is_unchanged = match self.sent_hash(path) {
-            Some(_) => changed <= self.started,
-            None => changed < self.started && !self.is_moved_project_file(source, metadata),
+            Some(_) => changed <= self.synced,
+            None => changed < self.job_start && !self.is_moved_project_file(source, metadata),
         };
         is_unchanged.then_some(changed)
     }
 
-    /// Returns the project files that match one of these patterns, and that the command has deleted or renamed.
+    /// Returns the project files that match one of these patterns, and that the job has deleted or renamed.
     pub(super) fn deleted_files(&self, patterns: &[OsString]) -> BTreeSet<PathBuf> {
         let is_requested =
             |path: &&Path| patterns.iter().any(|pattern| pattern::matches_path_or_parent(Path::new(pattern), path));

@@ -135,6 +135,9 @@ impl FileHashIndex {
 }
 
 impl FileHashEntry {
+    /// The entry of a file that has left the project. It stays until a sweep has removed the file's directory.
+    pub(super) const REMOVED: Self = Self { hash: [0; 16], stamp: None };
+
     /// Creates a cache entry for a file's hash. `at` is a time just before `metadata` was read, and the file must have
     /// been hashed after that. The entry will not be reused if the file changed so close to `at` that its timestamps
     /// could hide another change.

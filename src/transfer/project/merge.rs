@@ -49,7 +49,7 @@ enum Action {
     Skip,
     /// Discard it, because the local file is the same.
     AlreadyPresent,
-    /// Discard it with a warning, because the job did not write it and the local file differs.
+    /// Store it with the backups, because the job did not write it and the user has a newer file.
     KeepLocal,
     /// Store it at its path.
     Write,
@@ -90,7 +90,10 @@ impl<'a> Merger<'a> {
     ) -> io::Result<()> {
         let name = as_path(&file.path);
         let local = tree.metadata(&file.path)?;
-        let action = self.decide(file, hash, &tree.path(&file.path), local.as_ref())?;
+        let action = match self.decide(file, hash, &tree.path(&file.path), local.as_ref())? {
+            Action::KeepLocal if !self.save_with_backups(staged, name) => Action::Conflict,
+            action => action,
+        };
 
         let mut path = file.path.clone();
         match action {
@@ -113,8 +116,11 @@ impl<'a> Merger<'a> {
                 Err(io::Error::other("is a file or symlink locally, but a directory on the worker"))
             })?;
         }
-        if let Some(local) = local.filter(|local| local.is_file() && !file.hash.is_empty() && !staged.is_symlink()) {
-            fs::set_permissions(staged, Permissions::from_mode(merge_permissions(local.mode(), file.mode)))?;
+        if let Some(local) = local.filter(|local| local.is_file() && !staged.is_symlink()) {
+            // Others never gain access to a file. If the job created it, they have only the access that the job gave.
+            let merged = merge_permissions(local.mode(), file.mode);
+            let mode = if file.hash.is_empty() { fs::metadata(staged)?.mode() & (merged | 0o700) } else { merged };
+            fs::set_permissions(staged, Permissions::from_mode(mode))?;
         }
         fs::rename(staged, tree.path(&path))?;
 
@@ -169,10 +175,10 @@ impl<'a> Merger<'a> {
         if was_sent_from_here && has_sent_contents && (has_same_mode || unchanged_since.is_some()) {
             return Ok(Action::Skip);
         }
-        if let Some(unchanged_since) = unchanged_since {
-            // An incremental build leaves an up-to-date product alone, and that may replace an older fetched copy.
-            let is_update = local_was_fetched && changed_at(local) < unchanged_since;
-            return Ok(if is_update { Action::Write } else { Action::KeepLocal });
+        // An incremental build leaves a product alone if it is up to date, so a leftover otherwise counts as a result.
+        // The two times come from different clocks, but both versions are kept whichever is newer.
+        if !local_was_fetched && unchanged_since.is_some_and(|time| is_project_file || time < changed_at(local)) {
+            return Ok(Action::KeepLocal);
         }
 
         if local_was_fetched && !local_has_changed {
@@ -188,12 +194,15 @@ impl<'a> Merger<'a> {
         }
     }
 
+    /// Stores a copy of `file` as `name` in the backup directory. Returns `false` if that is not possible.
+    fn save_with_backups(&self, file: &Path, name: &Path) -> bool {
+        self.destination.backups.as_ref().is_some_and(|backups| link_or_copy(file, &backups.join(name)).is_ok())
+    }
+
     /// Saves a local file that is about to be replaced, although the job never saw it.
     fn back_up(&mut self, tree: &mut ProjectTree, path: &[u8], report: &mut Report) -> io::Result<()> {
         let name = as_path(path);
-        if let Some(backups) = &self.destination.backups
-            && link_or_copy(&tree.path(path), &backups.join(name)).is_ok()
-        {
+        if self.save_with_backups(&tree.path(path), name) {
             self.backed_up.insert(name.to_owned());
             return Ok(());
         }
@@ -206,8 +215,9 @@ impl<'a> Merger<'a> {
 
     /// Saves the history and reports the local files that were kept or saved. Returns the paths that were written.
     pub(super) fn finish(mut self, report: &mut Report) -> Vec<PathBuf> {
-        report.warn_about_each(&self.kept, "was kept, because the job did not write the worker's different version");
         if let Some(backups) = &self.destination.backups {
+            let message = format!("was kept; the worker's older version is in {}", shown(backups));
+            report.warn_about_each(&self.kept, &message);
             report.warn_about_each(&self.backed_up, &format!("was replaced; your version is in {}", shown(backups)));
         }
 
@@ -220,7 +230,7 @@ impl<'a> Merger<'a> {
     }
 }
 
-/// Returns the permissions for the job's version of a project file. A sync sends only the executable bit, so the others
+/// Returns the permissions for the job's version of a local file. A sync sends only the executable bit, so the others
 /// come from the local file, which may be private.
 fn merge_permissions(local_mode: u32, fetched_mode: u32) -> u32 {
     match (local_mode & 0o100 != 0, fetched_mode & 0o100 != 0) {

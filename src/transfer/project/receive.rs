@@ -43,7 +43,7 @@ pub(crate) fn receive(
     let directory = File::open(&location.folder)?;
     let _ = rustix::fs::flock(&directory, FlockOperation::LockExclusive);
 
-    let index = FileHashIndex::load(&location.list, &key);
+    let mut index = FileHashIndex::load(&location.list, &key);
     if index.lease == location.lease && !index.id.is_empty() && index.id != offer.id {
         return Err(io::Error::other(
             "a different project was already uploaded under this lease: return the worker, or lease a second one",
@@ -58,8 +58,11 @@ pub(crate) fn receive(
         restores_owners: is_first_sync && !offer.summary_only,
     };
 
+    let formerly_removed = index.files.extract_if(|_, entry| *entry == FileHashEntry::REMOVED);
+    let mut removed: Vec<_> = formerly_removed.map(|(path, _)| path).collect();
     let (existing, modified) = incoming.existing_files(index);
-    let mut removed: Vec<_> = modified.iter().filter(|path| !incoming.files.contains_key(*path)).cloned().collect();
+    removed.extend(modified.iter().filter(|path| !incoming.files.contains_key(*path)).cloned());
+
     let count = groups::group_count_for(existing.len());
     let digests = groups::group_digests(&existing, count);
     to.send_now(Part::Summary(ProjectSummary { digests, sends_outcome: true, modified: shorten_path_list(modified) }))?;
@@ -67,6 +70,7 @@ pub(crate) fn receive(
         return Ok(());
     }
 
+    let known_removals = removed.len();
     let done = loop {
         match from.next()? {
             Part::Query(query) => {
@@ -92,11 +96,15 @@ pub(crate) fn receive(
     let outcome = if is_first_sync {
         sweep::remove_stray_files(&location.folder, &incoming.files, &removed, &done)?
     } else {
-        removed.iter().for_each(|path| incoming.remove_empty_directories(path));
-        incoming.warn_about_remaining_directories(&removed, report);
+        let newly_removed = &removed[known_removals..];
+        newly_removed.iter().for_each(|path| incoming.remove_empty_directories(path));
+        incoming.warn_about_remaining_directories(newly_removed, report);
         ProjectOutcome::default()
     };
     repository::refresh_indexes(&mut incoming.tree, &mut incoming.files, &done.repositories, report);
+    for path in removed.into_iter().filter(|_| !is_first_sync) {
+        incoming.files.entry(path).or_insert(FileHashEntry::REMOVED);
+    }
 
     let mut index = FileHashIndex { id: offer.id, lease: location.lease, files: incoming.files, is_authentic: true };
     // The job starts after this, and nothing else writes to these files.

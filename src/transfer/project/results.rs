@@ -52,7 +52,7 @@ pub(crate) fn send_results(
     // Name the leftovers, so that a report from an earlier run is not mistaken for this job's.
     let leftovers = files.iter().filter(|file| file.sent_hash.is_none() && file.unchanged_since.is_some());
     let leftovers = leftovers.map(|file| file.path.clone()).collect();
-    report.warn_about_each(&leftovers, "is left over from an earlier job or command; this one did not write it");
+    report.warn_about_each(&leftovers, "is left over from an earlier job; this job did not write it");
     report.warn_about_each(&baseline.deleted_files(paths), "was deleted by the job, but is not deleted locally");
 
     if limit.is_some() {
@@ -169,7 +169,10 @@ impl ResultLister<'_> {
         found.iter().for_each(|found| self.list(found));
         let added = &self.files[first_new..];
 
-        let is_untouched = |file: &ResultFile| file.sent_hash.is_some() && file.unchanged_since.is_some();
+        let is_untouched = |file: &ResultFile| {
+            let has_hash = |sent| files::hash_file(&file.source, &file.metadata).is_ok_and(|hash| hash == sent);
+            file.unchanged_since.is_some() && file.sent_hash.is_some_and(has_hash)
+        };
         let matches = |file: &&ResultFile| pattern::matches_path_or_parent(path, &file.path);
         let name = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         if found.is_empty() {

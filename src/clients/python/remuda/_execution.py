@@ -58,6 +58,7 @@ class Execution:
         self._lease = lease
         self._outputs = outputs
         self._started = asyncio.Event()
+        self._started_at = 0.0
         self._has_responded = False
         self._input_offset = 0
         self._is_input_offset_known = True
@@ -81,10 +82,15 @@ class Execution:
             await self.while_held(asyncio.wait({work}, timeout=timeout))
             if work.done():
                 return work.result()
+            # The agent started the command before it responded, so a command that still runs has taken at least this long.
+            running_for = asyncio.get_running_loop().time() - self._started_at if self._started.is_set() else 0.0
+
             is_reachable = True
             if await self._wait_for_start(work):
                 is_reachable = await self.deliver_signal(SIGTERM, work)
             await asyncio.wait({work}, timeout=TERMINATE_GRACE_PERIOD)
+            if work.done() and not work.exception() and _only_its_output_was_late(work.result(), running_for):
+                return work.result()
             if is_reachable and self._started.is_set():
                 is_killed = await self.deliver_signal(SIGKILL, work)
             return None
@@ -143,6 +149,7 @@ class Execution:
         request.MergeFrom(execution_pb2.ExecuteRequest(**self._identifier))
         self._lease.has_requested_command = True
         response = await self._call(request, execution_pb2.ExecuteResponse, on_send=self._lease.record_command_sent)
+        self._started_at = asyncio.get_running_loop().time()
         self._started.set()
         return response
 
@@ -394,6 +401,11 @@ async def _wrong_agent_note(cluster: Cluster, worker: str, epoch: int, endpoint:
                 " set `listen` and `advertise` of the worker's agent to an address that clients can reach"
             )
     return ""
+
+
+def _only_its_output_was_late(exit_status: execution_pb2.ExitStatus, seconds: float) -> bool:
+    """Return whether a command exited within `seconds`, and the agent then waited for a background process."""
+    return exit_status.output_left_open and exit_status.took.ToTimedelta().total_seconds() < seconds
 
 
 def _warn_of_open_output(worker: str, exit_status: execution_pb2.ExitStatus) -> None:

@@ -22,10 +22,11 @@ exits 1 'may belong to another project' remuda fetch; cat README
 #> mine
 
 ## a file that the job never saw is saved, but an earlier result is not
-echo .env > .gitignore; echo mine > .env
+echo .env > .gitignore; echo mine > .env; chmod 600 .env
 for text in one two; do remuda run . --job env --fetch .env -- sh -c "echo $text > .env"; done
 #> warning: .env: was replaced; your version is in /{}/remuda/replaced/env.{}
-cat .env; find ~ -path '*/replaced/env.*' -type f -exec cat {} +
+stat -c %a .env; cat .env; find ~ -path '*/replaced/env.*' -type f -exec cat {} +
+#> 600
 #> two
 #> mine
 
@@ -36,6 +37,19 @@ remuda run . --fetch app -- true; cat app
 #> 2
 echo mine > app; exits 0 'app: was kept' remuda run . --fetch app -- true; cat app
 #> mine
+
+## a cached build replaces a result that was fetched after it was built
+echo /out/ > .gitignore
+for mode in debug release debug; do
+  quiet remuda run . --fetch out/bin/app -- sh -c "mkdir -p out/$mode; cd out; [ -e $mode/app ] || echo $mode > $mode/app
+    ln -sfn $mode bin"
+done; cat out/bin/app
+#> debug
+
+## a later sync does not turn a job's results into leftovers
+echo report > .gitignore
+remuda acquire --wait 20s -- sh -c 'remuda exec . -- touch report; remuda exec . --fetch report -- true'; ls report
+#> report
 
 ## a report that was sent with the project is not taken for a result
 echo PASS > report; remuda run . --fetch report -- true

@@ -30,7 +30,7 @@ remuda run . --fetch out -- sh -c 'mkdir out; touch out/c'; ls -m out
 
 ## the report of the run before (openclaw/crabbox#1492)
 echo report > .gitignore; remuda run . -- sh -c 'echo PASS > report; sleep 0.02'; remuda run . --fetch report -- false
-#> warning: on the worker: report: is left over from an earlier job or command; this one did not write it
+#> warning: on the worker: report: is left over from an earlier job; this job did not write it
 #> [exit 1]
 
 ## a link on the way (actions/upload-artifact#134)

@@ -17,6 +17,17 @@ cat state; jq -c '[.failure.reason, .jobStatus]' status.json; remuda jobs slow |
 #> slow failed with status 124 {}
 #>   problem  the job was stopped because it exceeded its timeout of 2s
 
+## a child in its own session gets the grace period, although its shell dies at once
+echo 'trap "sleep 2.5; echo saved > state; exit" TERM; echo partial > state; sleep 600 & wait' > child.sh
+configure lease.stop_grace=30s; exits 124 timeout remuda run . --timeout 2s --fetch state -- sh -c 'setsid sh child.sh; :'
+configure lease.stop_grace=1s; cat state
+#> saved
+
+## a child that ignores SIGTERM is killed
+remuda run --timeout 2s -- sh -c '(trap "" TERM; sleep 600); :'
+#> remuda: the job was stopped because it exceeded its timeout of 2s
+#> [exit 124]
+
 ## a detached job that ignores SIGTERM, while its agent restarts
 quiet remuda run -d --timeout 2s -- sh -c 'trap "" TERM; sleep 600'; kill -9 "$(dev_pid agent 1)"; remuda logs -f
 #> remuda: the job was stopped because it exceeded its timeout of 2s

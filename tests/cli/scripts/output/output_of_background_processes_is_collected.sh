@@ -30,12 +30,12 @@ remuda run -- sh -c 'while echo tick; do sleep 0.1; done &' | uniq > ticks; cat 
 remuda run -- sh -c 'sleep 600 > log 2>&1 & echo started'
 #> started
 
-## Python reports a daemon, and the cause of a command that cannot start
+## Python reports a daemon instead of a timeout, and the cause of a command that cannot start
 python - << 'END'
 import logging, remuda
 logging.basicConfig(format="%(message)s")
 with remuda.connect() as client, client.lease(wait=20) as worker:
-    worker.run(["sh", "-c", "sleep 600 &"], check=True)
+    worker.run("while echo; do sleep 0.2; done &", shell=True, capture_output=True, timeout=4, check=True)
     try:
         worker.run(["true", "x" * 135_000])
     except OSError as error:

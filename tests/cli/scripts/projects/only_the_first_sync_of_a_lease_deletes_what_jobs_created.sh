@@ -19,6 +19,14 @@ echo __pycache__/ > .gitignore; mkdir legacy; touch legacy/__init__.py; remuda r
 rm -r legacy; remuda run . -- ls -m
 #> README, __pycache__
 
+## also if it was deleted during an earlier lease
+echo __pycache__/ > .gitignore; mkdir legacy; touch legacy/__init__.py
+remuda acquire --wait 20s --job-label job-key=shop -- sh -c 'remuda exec . -- mkdir legacy/__pycache__; rm -r legacy
+  remuda exec . -- true; remuda exec . -- true'
+remuda run --job-label job-key=shop . -- ls
+#> warning: on the worker: legacy: is no longer in the project{}
+#> README
+
 ## without git, everything is sent and .gitignore still protects build products
 rm -rf .git; echo '*.o' > .gitignore; touch local.o
 remuda run . -- sh -c 'touch built.o stray; mkdir venv; echo "*" > venv/.gitignore'; remuda run . -- ls -m
