@@ -25,6 +25,13 @@ def shared_names(old: Workspace, new: Workspace) -> tuple[dict[Item, str], dict[
     return old_names, new_names
 
 
+def required_members(formatter: Formatter, item: Item) -> set[str]:
+    """Return the members that every implementation of a trait must define. Other items have none."""
+    if item.kind != "trait":
+        return set()
+    return {each.name for each in formatter.members(item) if not any(map(each.details.get, ("has_body", "value")))}
+
+
 def breaks(old: Workspace, new: Workspace) -> Iterator[tuple[str, str]]:
     """Yield the path of each item of `old` that `new` has removed or changed, and what happened to it."""
     old_names, new_names = shared_names(old, new)
@@ -40,8 +47,13 @@ def breaks(old: Workspace, new: Workspace) -> Iterator[tuple[str, str]]:
             continue
         compared.add((before, after))
 
-        current = dict(Formatter(new, after.crate, new_names).signatures(after))
-        for suffix, signature in dict(Formatter(old, before.crate, old_names).signatures(before)).items():
+        old_formatter = Formatter(old, before.crate, old_names)
+        new_formatter = Formatter(new, after.crate, new_names)
+        if added := required_members(new_formatter, after) - required_members(old_formatter, before):
+            yield path, f"now requires {sorted(added)}"
+
+        current = dict(new_formatter.signatures(after))
+        for suffix, signature in dict(old_formatter.signatures(before)).items():
             if suffix not in current:
                 yield path + suffix, "removed"
             elif current[suffix] not in (signature, f"const {signature}"):

@@ -86,12 +86,7 @@ class Formatter:
             case "struct" | "enum":
                 return item.kind + self.generics(details["generics"])
             case "trait":
-                # Existing implementations break if a trait gains an item without a default.
-                defaults = ("has_body", "value")
-                required = sorted(each.name for each in self.members(item) if not any(map(each.details.get, defaults)))
-                return (
-                    f"trait{self.generics(details['generics'])}: {self.bounds(details['bounds'])} requiring {required}"
-                )
+                return f"trait{self.generics(details['generics'])}: {self.bounds(details['bounds'])}"
             case "variant":
                 return f"{variant(details['kind'])[0]} variant"
             case "struct_field":

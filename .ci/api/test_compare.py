@@ -45,6 +45,7 @@ COMPATIBLE_CHANGES = {
     "function made const": ("pub fn run() {}", "pub const fn run() {}"),
     "bound moved to a where clause": ("pub fn run<T: Send>(job: T) {}", "pub fn run<T>(job: T) where T: Send {}"),
     "new method with a default": ("pub trait Run {}", "pub trait Run { fn stop() {} }"),
+    "method given a default": ("pub trait Run { fn stop(); }", "pub trait Run { fn stop() {} }"),
     "moved and re-exported": ("pub fn old() {}", "mod jobs { pub fn new() {} } pub use jobs::new as old;"),
     "renamed type with an alias": (
         "pub struct Old; pub fn run(job: Old) {}",

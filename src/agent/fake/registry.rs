@@ -508,12 +508,6 @@ impl LeaseService for Service {
     async fn return_worker(&self, _: Request<v1::ReturnWorkerRequest>) -> RpcResult<v1::ReturnWorkerResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
-    async fn return_worker_to_pool(
-        &self,
-        _: Request<v1::ReturnWorkerToPoolRequest>,
-    ) -> RpcResult<v1::ReturnWorkerToPoolResponse> {
-        Err(Status::unimplemented("agents do not call it"))
-    }
     async fn get_return(&self, _: Request<v1::GetReturnRequest>) -> RpcResult<v1::GetReturnResponse> {
         Err(Status::unimplemented("agents do not call it"))
     }
