@@ -12,3 +12,6 @@ lint:
 breaking:
   use:
     - FILE
+  # Releases before 0.5.0 had no `go_package`. Their users had to pass one to the generator, and that still takes precedence.
+  except:
+    - FILE_SAME_GO_PACKAGE

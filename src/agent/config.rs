@@ -167,9 +167,13 @@ remuda_daemon::settings! {
         /// Directory for the agent's state and its workers' files. It must not be shared with another agent.
         #[serde(default)]
         state_dir: PathBuf = Form::Path, Unset::Refused;
-        /// Whether lease holders can run commands and copy files on this host. Set it to false for workers that stand
-        /// for something else, such as databases or devices. Hooks and probes still run.
+        /// Whether lease holders can run commands and copy files on this host. Set it to false if you start the jobs
+        /// yourself, or if the workers stand for databases or devices. Hooks and probes still run.
         commands: bool = Form::Flag, Unset::Default("true");
+        /// Whether the workers are this host, so that their pools' thresholds for disk, memory and CPU apply. Defaults
+        /// to the value of `commands`. Setting it with `commands = false` needs feature level 7.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        measure_host: Option<bool> = Form::Flag, Unset::Allowed;
         /// Address of the gRPC service through which clients start jobs on this agent's workers and read their output.
         /// Port 0 picks a free port.
         listen: SocketAddr = Form::Address, Unset::Default("127.0.0.1:0");
@@ -459,6 +463,10 @@ impl AgentConfig {
     fn rule_violations(&self) -> Vec<(String, String)> {
         let mut found = Vec::new();
         let mut refuse = |key: &str, reason: String| found.push((key.to_owned(), reason));
+        if self.commands && self.measure_host == Some(false) {
+            refuse("measure_host", "can only be false with `commands = false`, because commands run here".to_owned());
+        }
+
         for (key, address) in [("listen", Some(self.listen)), ("admin", self.admin)] {
             // Without a CA, the replicas would send the jobs' secrets in plain text, which would defeat TLS on this
             // port.

@@ -25,7 +25,7 @@ use remuda_daemon::{notify, parent};
 use remuda_transport::{Acceptor, CANCELLED_CALLS, Fingerprint, Protocol, make};
 use remuda_wire::agent::v1::execution_service_server::ExecutionServiceServer;
 use remuda_wire::agent::v1::output_service_server::OutputServiceServer;
-use remuda_wire::convert::agent::COMMANDS_CAPABILITY;
+use remuda_wire::convert::agent::{COMMANDS_CAPABILITY, MEASURE_HOST_CAPABILITY};
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1;
 use tokio::net::TcpListener;
@@ -207,12 +207,18 @@ impl Agent {
         }
         missing_capabilities.sort();
 
+        let mut present_capabilities = capabilities.present();
+        if !config.commands && config.measure_host == Some(true) {
+            present_capabilities.push(MEASURE_HOST_CAPABILITY.to_owned());
+            present_capabilities.sort();
+        }
+
         let description = HostDescription {
             machine_id: machine,
             boot_id: boot_id.clone(),
             execution_endpoint: ExecutionEndpoint { address: endpoint, certificate }.to_string(),
             replicas: config.endpoints.clone(),
-            capabilities: capabilities.present(),
+            capabilities: present_capabilities,
             missing_capabilities,
         };
         let agent = &identity.id;

@@ -129,7 +129,8 @@ impl Client {
     }
 
     /// Returns a clone of this client that calls `warn` when a worker's agent has not responded for a few
-    /// seconds. The message names the agent's address. By default, it is logged with `tracing`.
+    /// seconds. It also does so when it has to guess which lease you mean. By default, these warnings are logged with
+    /// `tracing`.
     #[must_use]
     pub fn warning_with(&self, warn: fn(&str)) -> Self {
         Self { warn, ..self.clone() }

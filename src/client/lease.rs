@@ -399,6 +399,14 @@ pub(crate) struct LeaseTable {
     renewal_task: Mutex<Option<JoinHandle<()>>>,
 }
 
+impl Drop for LeaseTable {
+    fn drop(&mut self) {
+        for held in self.table.get_mut().values().filter(|held| held.status.borrow().ended.is_none()) {
+            tracing::warn!(worker = %held.key.worker, "the client was dropped, so it no longer renews this lease");
+        }
+    }
+}
+
 impl LeaseTable {
     /// Adds a lease and returns its handle. If the table has another lease for the same worker, it keeps the newer one
     /// and marks the older one as ended. If it already has this lease, both handles share it.

@@ -159,6 +159,7 @@ calls! {
         CancelAcquireRequest => cancel_acquire, CancelAcquireResponse, CancelAcquire for |_| Purpose::Lease;
         RenewLeasesRequest => renew_leases, RenewLeasesResponse, RenewLeases for |_| Purpose::Lease;
         ReturnWorkerRequest => return_worker, ReturnWorkerResponse, ReturnWorker for |_| Purpose::Lease;
+        RenewJobRequest => renew_job, RenewJobResponse;
         ReturnWorkerToPoolRequest => return_worker_to_pool, ReturnWorkerToPoolResponse;
         GetLeaseRequest => get_lease, GetLeaseResponse;
         GetReturnRequest => get_return, GetReturnResponse;

@@ -286,7 +286,8 @@ impl Access {
     pub fn record(&self, caller: Option<&Caller>, method: &str, origin: Origin, code: Code) {
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         let notable = |caller: &Caller| {
-            caller.rule == Rule::Team
+            // Renewals are routine, and would bury the other records.
+            (caller.rule == Rule::Team && !method.ends_with("RenewJob"))
                 || matches!(caller.rule.required_role(), Role::Operator | Role::Admin | Role::Join | Role::Hosts)
         };
         if is_refused || caller.is_some_and(|caller| caller.has_name() && notable(caller)) {

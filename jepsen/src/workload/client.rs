@@ -359,10 +359,21 @@ impl SimulatedClient {
         let request = v1::RenewLeasesRequest { renewals: vec![renewal] };
         self.invoke(&call)?;
         let call_options = self.call_options().with_effect();
-        let (answer, node) = match self.client.request_with(call_options, request).await {
-            Ok(answered) => {
-                self.record_renewal(&answered.answer)?;
-                responses::renewed(&answered.answer)?
+        let response = if self.load.returns_by_job && self.stream.chance(250) {
+            let worker = held.worker.clone();
+            let request = v1::RenewJobRequest { worker, job_id: held.job.clone(), epoch: held.epoch, ttl: None };
+            self.client.request_with(call_options, request).await.map(|response| {
+                let v1::RenewJobResponse { header, result } = response.answer;
+                v1::RenewLeasesResponse { header, results: result.into_iter().collect() }
+            })
+        } else {
+            self.client.request_with(call_options, request).await.map(|response| response.answer)
+        };
+
+        let (answer, node) = match response {
+            Ok(response) => {
+                self.record_renewal(&response)?;
+                responses::renewed(&response)?
             }
             Err(error) => responses::failed(&error),
         };

@@ -225,7 +225,8 @@ impl HostSnapshot {
             }
 
             // The holder of a lease-only worker does not use the agent's disk.
-            let limits_growth = scope.growth.has_any_limit() && !worker_paths.host().job_defaults().lease_only;
+            let limits_growth =
+                scope.growth.has_any_limit() && !worker_paths.host().job_defaults().workers_are_elsewhere;
             // Files awaiting deletion are not growth, but their size is unknown, so skip the measurement.
             if limits_growth && !aside::has_pending_deletions(worker_paths.host())? {
                 snapshot.room =

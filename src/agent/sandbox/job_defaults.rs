@@ -42,9 +42,8 @@ pub(crate) struct JobDefaults {
     workers: BTreeMap<String, (BTreeMap<String, String>, Vec<u32>)>,
     /// Each worker's labels and annotations, by worker name.
     about: BTreeMap<String, WorkerMetadata>,
-    /// Whether the agent refuses commands (`commands = false`). Clients can then lease its workers, but no job runs on
-    /// this host.
-    pub(crate) lease_only: bool,
+    /// Whether the workers stand for something other than this host, so that its measurements say nothing about them.
+    pub(crate) workers_are_elsewhere: bool,
 }
 
 /// The labels and annotations with which a worker is registered.
@@ -94,7 +93,7 @@ impl JobDefaults {
             groups: groups(&config.groups)?,
             workers: workers.collect::<io::Result<_>>()?,
             about: about.collect(),
-            lease_only: !config.commands,
+            workers_are_elsewhere: !config.measure_host.unwrap_or(config.commands),
             shares,
         })
     }

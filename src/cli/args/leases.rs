@@ -284,6 +284,12 @@ pub(crate) struct RenewArgs {
     pub(crate) held: HeldWorkerArgs,
     #[command(flatten)]
     pub(crate) named: LegacyWorkerArgs,
+    /// Name of the job that holds WORKER. No lease file is read, and you need only permission to stop the job
+    #[arg(long, requires = "worker")]
+    pub(crate) job: Option<String>,
+    /// Renew only the lease with this epoch. Needed if the worker had another job of this name within the last hour
+    #[arg(long, requires = "job", value_parser = value_parsers::integer_parser::<u64>(1, u64::MAX))]
+    pub(crate) epoch: Option<u64>,
     /// New time to live of the lease, from 1s to 24h. Unchanged by default
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) ttl: Option<Duration>,

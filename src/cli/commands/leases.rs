@@ -1,7 +1,7 @@
 //! The `remuda acquire` and `renew` commands, which manage a lease that is stored in a file between commands.
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use remuda_client::{Acquire, Client, Error, LeaseKey, Outcome, WorkerId};
@@ -69,6 +69,8 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
 
+    let file = args.file.lease_file.as_deref().filter(|file| !files::is_stream(file) && file.is_file());
+    let replaced = file.and_then(|file| lease_file::read_for_worker(file, None).ok());
     let path = match lease_file::write(args.file.lease_file.as_deref(), &key) {
         Ok(path) => path,
         Err(failure) => {
@@ -76,6 +78,9 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
             return Err(failure);
         }
     };
+    if let Some(replaced) = replaced {
+        keep_replaced_lease(&client, &replaced, &path).await;
+    }
     if files::is_stream(&path) {
         // The lease has already been printed to stdout, and is the only output.
         return Ok(());
@@ -106,6 +111,22 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
         context.output,
         &GetLeaseResponse { header: None, lease: Some(current_lease(&client, &key, granted, deadline).await) },
     )
+}
+
+/// Stores a lease whose `file` has been overwritten in its worker's default file, unless the cluster says that it is over.
+async fn keep_replaced_lease(client: &Client, key: &LeaseKey, file: &Path) {
+    match client.lease(&key.worker).await {
+        Ok(lease) if lease.epoch != key.epoch => return,
+        Err(error) if error.code() == Code::NotFound => return,
+        Ok(_) | Err(_) => {}
+    }
+
+    let outcome = match lease_file::write(None, key) {
+        Ok(path) => format!("is now in {}", path.display()),
+        Err(failure) => format!("could not be saved: {}", failure.message()),
+    };
+    let worker = formatting::short_name(key.worker.as_str());
+    streams::print_note(format_args!("warning: {} held a running lease of {worker}, which {outcome}", file.display()));
 }
 
 /// Acquires `count` workers, preferring those whose agents respond. The leases are not renewed in the background.
@@ -191,6 +212,12 @@ pub(super) async fn find_own_lease(
 
 pub(crate) async fn renew_lease(context: &Context, args: RenewArgs) -> Result<(), Failure> {
     let client = context.client()?;
+    if let (Some(worker), Some(job)) = (args.held.worker.as_ref().or(args.named.named.as_ref()), &args.job) {
+        let worker = names::resolve_worker(&client, worker).await?;
+        let result = client.renew_by_job(&worker, &job.parse()?, args.epoch, args.ttl).await?;
+        return output::print(context.output, &RenewLeasesResponse { header: None, results: vec![result] });
+    }
+
     let (path, key) = find_own_lease(&client, &args.held, &args.named).await?;
     let result = client.renew(&key, args.ttl).await?;
     if !result.refused.is_empty() {

@@ -91,10 +91,22 @@ async fn return_from_lease_file(client: &Client, args: &ReturnArgs) -> Result<Be
 
     let is_file_given = args.held.file.lease_file.is_some();
     let inherited = if is_file_given { None } else { inherited_lease_file(&key) };
+    let is_found_by_job = args.job.is_some() && !is_file_given && inherited.is_none();
+    if is_found_by_job && args.epoch.is_none() {
+        client.warn_if_job_id_is_reused(&key.worker, &key.job, key.epoch).await;
+    }
+
     let speaks_for_holder = is_file_given || inherited.is_some() || args.work_stopped;
     if !speaks_for_holder && lease_file::is_used_by_local_command(&path) {
         let name = take_from_local_command(client, &key, args).await?;
         return Ok(BegunReturn { worker: key.worker, name, holder: Holder::LocalCommand });
+    }
+
+    if is_found_by_job
+        && !args.work_stopped
+        && client.lease(&key.worker).await.is_ok_and(|lease| lease.commands_disabled)
+    {
+        print_note("remuda: this machine has the job's lease file, so this return implies --work-stopped");
     }
 
     let begun = client.begin_return_with_exit_status(&key, job_outcome(args.outcome), args.exit_code).await;

@@ -11,7 +11,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use remuda_wire::v1::{RenewLeasesRequest, RenewLeasesResponse, Renewal, RenewalResult};
+use remuda_wire::v1::{RenewJobRequest, RenewLeasesRequest, RenewLeasesResponse, Renewal, RenewalResult};
 
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -21,6 +21,7 @@ use super::{HeldLease, Lease, LeaseKey, LeaseTable, duration_to_proto};
 use crate::client::{Client, ClientInner};
 use crate::clock::BootInstant;
 use crate::error::{Error, reason};
+use crate::name::{JobId, WorkerId};
 use crate::retry::{CallOptions, CallResponse};
 
 /// Timeouts and limits for renewals.
@@ -85,6 +86,30 @@ impl Client {
         renewal.ttl = ttl.map(|ttl| duration_to_proto("ttl", ttl)).transpose()?;
         let answered = self.send_renewals(vec![renewal], None).await?;
         answered.answer.results.into_iter().next().ok_or_else(|| Error::incomplete_response("result"))
+    }
+
+    /// Renews the lease that `job` holds once, without needing its secret. The client's account must be allowed to stop
+    /// the job. Pass the lease's `epoch` if you reuse job ids. `ttl` works as for [`Client::renew`].
+    ///
+    /// # Errors
+    /// Returns `LEASE_ENDED`, `JOB_NOT_FOUND`, `WORKER_NOT_FOUND` or `INTERRUPTED` if the job must stop using the
+    /// worker, and `EPOCH_NEEDED` if the worker recently had another job with this id. Also fails if no replica
+    /// responds.
+    pub async fn renew_by_job(
+        &self,
+        worker: &WorkerId,
+        job: &JobId,
+        epoch: Option<u64>,
+        ttl: Option<Duration>,
+    ) -> Result<RenewalResult, Error> {
+        let request = RenewJobRequest {
+            worker: worker.to_string(),
+            job_id: job.to_string(),
+            epoch: epoch.unwrap_or(0),
+            ttl: ttl.map(|ttl| duration_to_proto("ttl", ttl)).transpose()?,
+        };
+        let response = self.request_with(CallOptions::default().with_effect(), request).await?;
+        response.answer.result.ok_or_else(|| Error::incomplete_response("result"))
     }
 
     /// Renews `leases` immediately and updates their status, just as the background task would.

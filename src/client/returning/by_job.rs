@@ -3,7 +3,7 @@
 //! The lease's epoch is looked up once and sent with every attempt, so that a delayed attempt cannot end a later lease
 //! with the same job id.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use remuda_wire::v1::{self, JobOutcome};
 use tonic::Code;
@@ -13,6 +13,11 @@ use crate::client::Client;
 use crate::error::{Error, Outcome};
 use crate::name::{JobId, WorkerId};
 use crate::retry::CallOptions;
+
+/// How long after a job has ended a call without an epoch may still be meant for it. The cluster uses the same window.
+const REUSED_ID_WINDOW: Duration = Duration::from_secs(3_600);
+/// The timeout for finding an earlier job with the same id. It is short, because only a warning depends on it.
+const REUSED_ID_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of [`Client::return_worker_by_job`].
 ///
@@ -133,10 +138,34 @@ impl Client {
         Ok(ReturnedWorker { return_name, epoch, already_returned, finished })
     }
 
+    /// Warns if a return that was taken to mean the lease `epoch` could also mean an earlier job with the same id.
+    #[doc(hidden)]
+    pub async fn warn_if_job_id_is_reused(&self, worker: &WorkerId, job: &JobId, epoch: u64) {
+        let request = v1::ListEndedJobsRequest {
+            parent: worker.to_string(),
+            job_id: job.to_string(),
+            page_size: 1,
+            ..Default::default()
+        };
+        let Ok(listed) = self.request_with(CallOptions::once(REUSED_ID_LOOKUP_TIMEOUT), request).await else { return };
+
+        let age = |ended: &v1::Job| SystemTime::try_from(ended.ended_at?).ok()?.elapsed().ok();
+        let is_candidate = |ended: &v1::Job| ended.epoch < epoch && age(ended).is_none_or(|age| age < REUSED_ID_WINDOW);
+        if listed.answer.jobs.iter().any(is_candidate) {
+            (self.warn)(&format!(
+                "{worker} recently had another job named {job}; returning the latest, whose epoch is {epoch}. Pass \
+                 the epoch, so that a repeated call cannot end a later job"
+            ));
+        }
+    }
+
     /// Returns the epoch of the worker's latest job with this id, or zero if the cluster lists none.
     async fn find_latest_epoch(&self, worker: &WorkerId, job: &JobId) -> Result<u64, Error> {
         match self.lease(worker).await {
-            Ok(lease) if lease.job_id == job.as_str() => return Ok(lease.epoch),
+            Ok(lease) if lease.job_id == job.as_str() => {
+                self.warn_if_job_id_is_reused(worker, job, lease.epoch).await;
+                return Ok(lease.epoch);
+            }
             Err(error) if error.code() != Code::NotFound => return Err(error),
             Ok(_) | Err(_) => {}
         }

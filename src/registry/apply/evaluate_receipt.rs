@@ -58,7 +58,7 @@ pub(super) struct ReceiptCriteria<'a> {
 /// The kind of agent that wrote a receipt, which decides what the receipt must contain.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReceiptSource {
-    /// The agent runs the worker's jobs on its own host, so the host's health measurements apply to the worker.
+    /// The worker's jobs run on the agent's host, so the host's health measurements apply to the worker.
     Host,
     /// The agent only leases out an external resource, such as a database, so the health measurements of its host are
     /// ignored.

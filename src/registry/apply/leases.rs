@@ -21,6 +21,7 @@ use crate::model::worker::{AuditInfo, Cause, EndedLease, Step, Worker, WorkerSta
 use crate::outcome::{GrantedRenewal, Outcome};
 use crate::refusal::{LeaseEnd, Refusal};
 use crate::store::state::State;
+use crate::time::Millis;
 
 use super::cleaning::CleaningStartDetails;
 use super::entry::{Entry, validate_actor_and_reason};
@@ -44,6 +45,13 @@ impl LeaseEndDetails {
 }
 
 impl State {
+    /// Returns the renewal that the holder of a running lease would send, for a caller that lacks its secret. Returns
+    /// `None` unless `job` holds `worker` with this `epoch`. The server must check that the caller may stop the job.
+    pub fn renewal_by_job(&self, worker: &WorkerId, job: &str, epoch: Token, ttl: Option<Millis>) -> Option<Renewal> {
+        let lease = self.worker(worker)?.lease().filter(|lease| lease.epoch == epoch && lease.job.as_str() == job)?;
+        Some(Renewal { worker: worker.clone(), epoch, secret: lease.secret, ttl })
+    }
+
     /// Returns the refusal that a renewal would get because its lease does not exist, or `None` if the lease exists.
     pub fn missing_lease_refusal(&self, renewal: &Renewal) -> Option<Refusal> {
         let Some(worker) = self.worker(&renewal.worker) else {

@@ -236,7 +236,7 @@ impl Entry<'_> {
     fn receipt_source(&self, worker: &Worker) -> ReceiptSource {
         match self.state.agents.get(&worker.agent).filter(|_| self.has_feature_level(limits::SCHEDULERS_LEVEL)) {
             Some(agent) if agent.is_custom() => ReceiptSource::CustomAgent,
-            Some(agent) if agent.is_lease_only() => ReceiptSource::LeaseOnlyAgent,
+            Some(agent) if !agent.is_host_measured(self.state.feature_level()) => ReceiptSource::LeaseOnlyAgent,
             Some(_) | None => ReceiptSource::Host,
         }
     }

@@ -9,12 +9,16 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{AgentId, SecretHash, SessionId};
+use crate::limits;
 use crate::time::Moment;
 
 /// The name of the capability to run commands. An agent with `commands = false` reports it as missing, so its workers
 /// can be leased but run no commands.
 #[doc(hidden)]
 pub const COMMANDS_CAPABILITY: &str = "commands";
+/// The name of the capability that a lease-only agent reports if its workers are its own host.
+#[doc(hidden)]
+pub const MEASURE_HOST_CAPABILITY: &str = "measure-host";
 
 /// An agent, the daemon that serves the workers on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +56,15 @@ impl Agent {
     #[doc(hidden)]
     pub fn is_lease_only(&self) -> bool {
         lacks_commands(&self.missing_capabilities)
+    }
+
+    /// Returns `true` if a pool's thresholds apply to this agent's workers at the given feature level.
+    #[doc(hidden)]
+    pub fn is_host_measured(&self, level: u32) -> bool {
+        let asks_for_it = || self.capabilities.iter().any(|name| &**name == MEASURE_HOST_CAPABILITY);
+        level < limits::SCHEDULERS_LEVEL
+            || !self.is_lease_only()
+            || (level >= limits::MEASURED_HOST_LEVEL && !self.is_custom() && asks_for_it())
     }
 
     /// Returns `true` if this is a user-written agent that runs no commands and performs none of the built-in cleaning

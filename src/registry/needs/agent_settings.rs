@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{Detail, MAX_LISTED_PROBLEMS, Need, NeedKind};
-use crate::id::PoolId;
+use crate::id::{PoolId, WorkerId};
+use crate::model::health::Thresholds;
+use crate::model::pool::Pool;
 use crate::model::worker::{StateKind, Worker};
 use crate::store::state::State;
 
@@ -11,6 +13,19 @@ use crate::store::state::State;
 const MAX_NAMED_WORKERS: usize = 4;
 
 impl State {
+    /// Returns `true` if a pool has workers and thresholds other than the defaults, but these apply to none of them.
+    pub fn has_unused_thresholds(&self, pool: &Pool) -> bool {
+        if pool.spec.thresholds == Thresholds::default() {
+            return false;
+        }
+
+        let first = WorkerId { pool: pool.id.clone(), name: "".into() };
+        let workers = self.workers.range(first..).map(|(_, worker)| worker);
+        let workers = workers.take_while(|worker| worker.id.pool == pool.id);
+        let mut agents = workers.filter_map(|worker| self.agents.get(&worker.agent)).peekable();
+        agents.peek().is_some() && !agents.any(|agent| agent.is_host_measured(self.feature_level()))
+    }
+
     /// Returns the problems with agents' settings in the pools that `is_visible` selects. Unlike [`Self::needs_of`],
     /// this reads every lease-only worker.
     pub fn agent_settings_needs(&self, is_visible: &dyn Fn(&PoolId) -> bool) -> Vec<Need> {

@@ -49,7 +49,7 @@ impl CallClass {
     /// Returns the class of the gRPC method at `path`.
     pub(crate) fn of(path: &str) -> Self {
         match path.rsplit('/').next().unwrap_or_default() {
-            "RenewLeases" | "ReturnWorker" | "StreamCalls" | "Heartbeat" | "GetTime" => Self::Upkeep,
+            "RenewLeases" | "RenewJob" | "ReturnWorker" | "StreamCalls" | "Heartbeat" | "GetTime" => Self::Upkeep,
             method if method.starts_with("List") => Self::List,
             _ => Self::Other,
         }

@@ -102,7 +102,9 @@ pub(super) fn rule_for_method(method: &str) -> Option<Rule> {
         | "LeaseService/GetRequestOutcome"
         | "LeaseService/StreamCalls" => Rule::Role(Client),
         "JobService/GetJobOutput" | "RelayService/RelayToAgent" => Rule::Role(Client),
-        "JobService/StopJob" | "JobService/VisitJob" | "LeaseService/ReturnWorkerToPool" => Rule::Team,
+        "JobService/StopJob" | "JobService/VisitJob" | "LeaseService/RenewJob" | "LeaseService/ReturnWorkerToPool" => {
+            Rule::Team
+        }
         "PoolService/ResumeProbe"
         | "PoolService/UnfenceJobKey"
         | "WorkerService/ConfirmHolderStopped"

@@ -260,6 +260,9 @@ impl v1::lease_service_server::LeaseService for LeaseService {
             service.replica.respond(by_job::return_worker(&service.replica, request.into_inner(), deadline).await)
         }
     );
+    call!(LeaseService, renew_job, v1::RenewJobRequest, v1::RenewJobResponse, |service, request, deadline| {
+        by_job::renew(&service.replica, request, deadline)
+    });
 
     type StreamCallsStream = CallResponses;
 

@@ -84,7 +84,14 @@ impl PoolService {
             let pool = state.pool(id).ok_or_else(|| Refusal::PoolNotFound { pool: id.clone() })?;
             let counts = state.pool_counts(id).unwrap_or_default();
             let by_state = counts.by_state.map(|count| u32::try_from(count).unwrap_or(u32::MAX));
-            let message = pool_to_proto(pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX));
+            let mut message = pool_to_proto(pool, by_state, u32::try_from(counts.waiting).unwrap_or(u32::MAX));
+            if state.has_unused_thresholds(pool) {
+                message.warnings.push(
+                    "health: the thresholds apply to none of the pool's workers, because all are lease-only; if they are \
+                     their agents' hosts, set `measure_host = true` there (needs feature level 7)"
+                        .to_owned(),
+                );
+            }
             Ok((message, state.revision()))
         })
     }

@@ -21,6 +21,8 @@ use crate::{name, reasons, v1};
 /// The name of the capability to run jobs' commands. An agent with the setting `commands = false` lists it among the
 /// capabilities that it lacks.
 pub const COMMANDS_CAPABILITY: &str = remuda_registry::agent::COMMANDS_CAPABILITY;
+/// The name of the capability that an agent with `commands = false` lists if it has `measure_host = true`.
+pub const MEASURE_HOST_CAPABILITY: &str = remuda_registry::agent::MEASURE_HOST_CAPABILITY;
 
 /// Parses an agent ID.
 ///

@@ -101,6 +101,20 @@ pub fn renewals_from_proto(request: &v1::RenewLeasesRequest) -> Result<Vec<Renew
     found.finish(Some(renewals))
 }
 
+/// Validates a `RenewJob` request, and returns its worker and its time to live.
+///
+/// # Errors
+/// Returns a violation for every invalid field.
+pub fn renew_job_from_proto(
+    request: &v1::RenewJobRequest,
+) -> Result<(remuda_registry::WorkerId, Option<Millis>), Violations> {
+    let mut found = Violations::default();
+    let worker = found.take("worker", name::worker(&request.worker));
+    job_id_from_proto(&mut found, "job_id", &request.job_id);
+    let ttl = ttl_from_proto(&mut found, "ttl", request.ttl.as_ref());
+    found.finish(worker.map(|worker| (worker, ttl)))
+}
+
 fn epoch_from_proto(violations: &mut Violations, field: impl Display, epoch: u64) -> Token {
     violations.require(epoch > 0, field, "must be set");
     Token(epoch)

@@ -54,6 +54,7 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             .bad("folder", ["..".into(), "/etc".into(), "a/../..".into(), "a\u{0}".into(), long_string(4097)])
             .invalid_alone("detach.results", &["detach", "detach.results"], [json!([bytes(b"../x")])])
             .bad("timeout", ["0s".into(), "-1s".into(), "31536001s".into()])
+            .any("command_bytes_count", "it only affects the names in Java")
             .any("no_cache", "any job may do without its caches")
             .copy_cases(),
         call("AttachExecution", json!({}))

@@ -90,6 +90,12 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
         .invalid_duration("wait")
         .bad("wait", ["601s".into()])
         .actor(),
+        method("remuda.v1.LeaseService/RenewJob", json!({"worker": held.worker.as_str(), "job_id": held.job.as_str()}))
+            .bad("worker", invalid_worker_names())
+            .bad("job_id", ["".into(), long_string(129), "a\nb".into()])
+            .refused("JOB_NOT_FOUND", &[("job_id", "another".into()), ("epoch", held.epoch.into())])
+            .refused("JOB_NOT_FOUND", &[("epoch", (held.epoch + 1).into())])
+            .invalid_duration("ttl"),
         job_method("VisitJob").refused("ACCOUNTS_NOT_REQUIRED", &[("enter", true.into())]).actor(),
         method("remuda.v1.JobService/CheckVisit", proof.clone())
             .bad("worker", invalid_worker_names())

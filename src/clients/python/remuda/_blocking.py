@@ -178,6 +178,7 @@ class Worker:
     start = _blocking_wrapped(Process, aio.Worker.start)
     upload = _blocking(aio.Worker.upload)
     download = _blocking(aio.Worker.download)
+    save = _blocking(aio.Worker.save)
     give_back = _blocking(aio.Worker.give_back)
 
     @property
@@ -191,6 +192,10 @@ class Worker:
     def check(self) -> None:
         """Raise an error unless the worker is certainly held. See `remuda.aio.Worker.check`."""
         self._inner.check()
+
+    def detach(self) -> None:
+        """Stop renewing the lease without returning the worker. See `remuda.aio.Worker.detach`."""
+        self._inner.detach()
 
     def fail(self) -> None:
         """Mark the job as failed. This is reported when the worker is returned."""
@@ -277,6 +282,8 @@ class Client:
 
     lease = _blocking_wrapped(Worker, aio.Client.lease)
     lease_all = _blocking_wrapped(Workers, aio.Client.lease_all)
+    resume = _blocking_wrapped(Worker, aio.Client.resume)
+    renew_job = _blocking(aio.Client.renew_job)
     workers = _blocking(aio.Client.workers)
     return_worker_to_pool = _blocking(aio.Client.return_worker_to_pool)
     wait_return = _blocking(aio.Client.wait_return)

@@ -36,6 +36,7 @@ from remuda.v1.job_pb2 import DescribeJobRequest, StopJobRequest, VisitJobReques
 from remuda.v1.lease_pb2 import (
     AcquireWorkerRequest,
     CancelAcquireRequest,
+    RenewJobRequest,
     RenewLeasesRequest,
     ReturnWorkerRequest,
     ReturnWorkerToPoolRequest,
@@ -63,9 +64,23 @@ INCONCLUSIVE_REASONS = (
 )
 # Refusals that another replica may not give, because it has more disk space or runs a later release.
 REPLICA_SPECIFIC_REASONS = ("DISK_LOW", "UNKNOWN_METHOD")
-LEASE_CALLS = (CancelAcquireRequest, GetTimeRequest, RenewLeasesRequest, ReturnWorkerRequest, ReturnWorkerToPoolRequest)
+LEASE_CALLS = (
+    CancelAcquireRequest,
+    GetTimeRequest,
+    RenewJobRequest,
+    RenewLeasesRequest,
+    ReturnWorkerRequest,
+    ReturnWorkerToPoolRequest,
+)
 # Calls that have an effect but no request id. Their outcome is unknown if a response is lost.
-WRITES_WITHOUT_ID = (DescribeJobRequest, RenewLeasesRequest, ReturnWorkerToPoolRequest, StopJobRequest, VisitJobRequest)
+WRITES_WITHOUT_ID = (
+    DescribeJobRequest,
+    RenewJobRequest,
+    RenewLeasesRequest,
+    ReturnWorkerToPoolRequest,
+    StopJobRequest,
+    VisitJobRequest,
+)
 
 
 A = TypeVar("A", bound=Message)

@@ -46,6 +46,7 @@ class Lease:
 
     def __init__(self, cluster: Cluster, granted: GrantedLease, secret: bytes) -> None:
         """Wrap a granted lease. It is not renewed until `start_renewing` is called."""
+        self._is_renewing = False
         self.cluster = cluster
         self.worker = granted.worker
         self.job = granted.job_id
@@ -69,6 +70,17 @@ class Lease:
         self.return_by_job: str | None = None
         """The name of the return, if this client ended the lease with `return_worker_to_pool`."""
         self._give_up_at: float | None = None
+        self.is_saved = False
+        """Whether the lease is in a file, so that another process can take it over."""
+
+    def __del__(self) -> None:
+        self.warn_if_abandoned("its worker object no longer exists")
+
+    def warn_if_abandoned(self, cause: str) -> None:
+        """Log a warning if renewals end for this cause although the lease is still held."""
+        if self._is_renewing and not (self.is_over or self.is_saved or _fork.is_forked_child()):
+            log.warning("the lease of %s is no longer renewed and will expire, because %s", self.worker, cause)
+        self._is_renewing = False
 
     @property
     def never_reached_agent(self) -> bool:
@@ -81,6 +93,7 @@ class Lease:
 
     def start_renewing(self) -> None:
         """Renew the lease in the background until it ends or this object is garbage collected."""
+        self._is_renewing = True
         task = asyncio.create_task(_renew_periodically(weakref.ref(self)))
         _RENEWAL_TASKS.add(task)
         task.add_done_callback(_RENEWAL_TASKS.discard)

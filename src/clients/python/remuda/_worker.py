@@ -6,6 +6,7 @@ import sys
 import uuid
 from collections.abc import Mapping
 from os import PathLike, fspath
+from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
@@ -15,6 +16,7 @@ from remuda import _copy, _fork
 from remuda._command import Args, Argument, Command, LocalOptions
 from remuda._execution import Execution
 from remuda._lease import Lease, log
+from remuda._lease_file import save_lease
 from remuda._output import Output, OutputWriter, Pipe, Redirect, Sink, Source, TextCodec, text_codec, to_bytes
 from remuda._process import Process, RunningCommand, check_output_complete
 from remuda._requests import boot_time
@@ -53,6 +55,7 @@ class Worker:
         self._has_failed = False
         self._exit_code: int | None = None
         self._has_run = False
+        self._is_detached = False
 
     def __repr__(self) -> str:
         return f"<worker {self.name}>"
@@ -70,7 +73,9 @@ class Worker:
         if self._lease.error:
             raise self._lease.error
         if self._lease.is_over:
-            message = f"the lease of {self.name} is no longer held: the worker was returned, or its return failed"
+            message = (
+                f"the lease of {self.name} is no longer held: the worker was returned or detached, or its return failed"
+            )
             raise LeaseLost("LEASE_ENDED", message, StatusCode.FAILED_PRECONDITION)
         if boot_time() > self._lease.valid_until:
             message = f"the lease of {self.name} could not be renewed in time, and may have ended"
@@ -79,6 +84,21 @@ class Worker:
     def fail(self) -> None:
         """Mark the job as failed. This is reported when the worker is returned."""
         self._has_failed = True
+
+    async def save(self, path: str | PathLike[str]) -> None:
+        """Write the lease and its secret to a file, for `Client.resume` or the command line's `--lease-file`.
+
+        This raises `FileExistsError` if the file holds another lease that is still running.
+        """
+        await save_lease(self._lease, Path(path))
+
+    def detach(self) -> None:
+        """Stop renewing the lease, and do not return the worker at the end of a `with` block.
+
+        The lease then expires, unless someone calls `Client.renew_job` or resumes it from a file.
+        """
+        self._is_detached = True
+        self._lease.is_over = True
 
     async def run(  # noqa: PLR0913
         self,
@@ -222,7 +242,7 @@ class Worker:
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Return the worker. Raise an error only if the lease was lost and no other exception is active."""
-        if _fork.is_forked_child():
+        if _fork.is_forked_child() or self._is_detached:
             return
         # `sys.exit(0)` and closing a generator early raise exceptions, but are not failures.
         is_success = isinstance(raised, GeneratorExit | None) or (isinstance(raised, SystemExit) and not raised.code)

@@ -12,6 +12,7 @@ import uuid
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from datetime import timedelta
 from functools import partial, wraps
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Generic, Literal, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
@@ -24,6 +25,7 @@ from remuda._endpoints import split
 from remuda._events import Events
 from remuda._image import IMAGE_LABEL, RegistryAuth, label_value, prepare_roots, root_request
 from remuda._lease import Lease
+from remuda._lease_file import resume_lease
 from remuda._login import select_login
 from remuda._process import Process
 from remuda._reach import replace_unreachable_workers, return_unused
@@ -32,7 +34,7 @@ from remuda._token import Token
 from remuda._variables import read_variable
 from remuda._worker import Outcome, Worker, Workers
 from remuda.agent.v1.execution_pb2 import PrepareRootRequest
-from remuda.errors import Error, invalid
+from remuda.errors import Error, Interrupted, LeaseLost, invalid
 from remuda.v1 import lease_pb2, worker_pb2
 from remuda.v1.event_pb2 import WatchEventsRequest
 
@@ -200,6 +202,11 @@ class Client:
         request.count = count
         return Workers(await self._lease(request, _to_seconds("wait", wait), root))
 
+    @_leasing
+    async def resume(self, path: str | os.PathLike[str]) -> Worker:
+        """Take over the lease in a file from `Worker.save` or `remuda acquire`. Raise `LeaseLost` if it has ended."""
+        return await self._worker(*await resume_lease(self._cluster, Path(path)))
+
     def _acquire_request(  # noqa: PLR0913, PLR0917
         self,
         pool: str,
@@ -291,6 +298,26 @@ class Client:
             request.resume_token = since
         return Events(self._cluster, request)
 
+    async def renew_job(
+        self, worker: str, job: str, *, epoch: int | None = None, ttl: float | timedelta | None = None
+    ) -> lease_pb2.RenewalResult:
+        """Renew the lease that `job` holds once, without its secret. The caller must be allowed to stop that job.
+
+        Pass the lease's `epoch` if job ids are reused. `ttl` changes how long the lease lasts without a renewal, and the
+        result's `granted` says how long it lasts now. After `LeaseLost` or `Interrupted`, the job must stop.
+        """
+        request = lease_pb2.RenewJobRequest(worker=_worker_name(worker), job_id=job, epoch=epoch)
+        if ttl is not None:
+            request.ttl.FromNanoseconds(int(_to_seconds("ttl", ttl) * 1e9))
+
+        try:
+            return (await self._cluster.call(request, lease_pb2.RenewJobResponse)).response.result
+        except Error as exc:
+            if exc.reason not in ("LEASE_ENDED", "JOB_NOT_FOUND", "WORKER_NOT_FOUND", "INTERRUPTED"):
+                raise
+            kind = Interrupted if exc.reason == "INTERRUPTED" else LeaseLost
+            raise kind(exc.reason, exc.message, exc.code, exc.outcome, facts=exc.facts) from None
+
     async def return_worker_to_pool(  # noqa: PLR0913
         self,
         worker: str,
@@ -317,9 +344,7 @@ class Client:
         `wait` is how long to wait for the cleaning and the health check. The response's `ret` is then the same record as
         from `wait_return`. Its `already_returned` is true if an earlier call or attempt had returned the worker.
         """
-        name = _full_name(worker)
-        if "/workers/" not in name:
-            raise invalid(f"`worker` must include its pool, as in ci/w-1, but is {worker!r}")
+        name = _worker_name(worker)
         wait = _to_seconds("wait", wait)
         outcome = outcome or ("failure" if exit_code else "success")
         request = lease_pb2.ReturnWorkerToPoolRequest(
@@ -377,6 +402,8 @@ class Client:
 
     async def close(self) -> None:
         """Close all connections permanently. Leases that are still held expire, and pending calls fail."""
+        for lease in list(self._leases.values()):
+            lease.warn_if_abandoned("its client was closed")
         await self._cluster.channels.close()
 
     async def __aenter__(self) -> "Client":
@@ -430,6 +457,13 @@ def _full_name(name: str) -> str:
     """Expand a pool such as `ci`, or a worker such as `ci/w-1`, to its full name."""
     pool, is_worker, worker = name.removeprefix("pools/").partition("/")
     return f"pools/{pool}/workers/{worker.removeprefix('workers/')}" if is_worker else f"pools/{pool}"
+
+
+def _worker_name(worker: str) -> str:
+    name = _full_name(worker)
+    if "/workers/" not in name:
+        raise invalid(f"`worker` must include its pool, as in ci/w-1, but is {worker!r}")
+    return name
 
 
 def _pool_name(name: str) -> str:

@@ -220,7 +220,7 @@ fn resource_is_not_cleaned_or_offered_while_a_holder_may_use_it() {
 
     if seeds.count() as u64 >= SEEDS {
         let expected = "BeginReturn ReturnJob CancelAcquire EndLease StopJob Drain Maintain Hold Retire Depart \
-            AskToMakeWay Release RemoveWorker DeletePool ConfirmStopped";
+            AskToMakeWay Release RemoveWorker DeletePool ConfirmStopped RenewJob";
         let missing: Vec<_> = expected.split(' ').filter(|kind| !accepted.contains(kind)).collect();
         assert!(missing.is_empty(), "these were never accepted: {missing:?}");
         assert!(leases as u64 >= 10 * SEEDS, "only {leases} leases were granted");

@@ -1,6 +1,6 @@
-//! Implements `ReturnWorkerToPool`, which returns a worker by its name and its job's ID.
+//! Implements `ReturnWorkerToPool` and `RenewJob`, which identify a lease by its worker and its job's ID.
 //!
-//! The call first finds the one lease that the caller means, and then proposes a command with that lease's epoch. The
+//! Each call first finds the one lease that the caller means, and then proposes a command with that lease's epoch. The
 //! history of ended jobs answers retries, so callers need no request IDs.
 //!
 //! # Invariants
@@ -16,7 +16,7 @@ use remuda_registry::refusal::{LeaseEnd, Refusal};
 use remuda_registry::warm::TEAM_LABEL;
 use remuda_registry::worker::Cause;
 use remuda_registry::{Command, EndedJobFilter, LogTime, Millis, Outcome, Request, Revision, Token, WorkerId, row};
-use remuda_wire::convert::lease::return_to_pool_from_proto;
+use remuda_wire::convert::lease::{renew_job_from_proto, return_to_pool_from_proto};
 use remuda_wire::{name, reasons, v1};
 
 use crate::access::{self, About};
@@ -43,16 +43,8 @@ pub(super) async fn return_worker(
     replica.prepare_read(About::Worker(worker), None, deadline).await?;
     replica.require_level(SCHEDULERS_LEVEL)?;
 
-    if request.epoch == 0 {
-        command.epoch = find_epoch(replica, worker, &request.job_id).await?;
-    }
-    let epoch = command.epoch;
-    let (job, _) = find_job(replica, worker, epoch).await?;
-    if job.job_id != request.job_id {
-        return Err(not_busy_with_job_error(replica, worker, &request.job_id));
-    }
-    access::caller().record_job(&job.job_id);
-    access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
+    let epoch = find_and_authorize_lease(replica, worker, &request.job_id, request.epoch).await?;
+    command.epoch = epoch;
 
     let (declared, was_returned) = replica.node.read(|state| {
         let exit_codes = state.pool(&worker.pool).map(|pool| &pool.spec.faults.exit_codes);
@@ -81,6 +73,48 @@ pub(super) async fn return_worker(
         response.ret = returns::get(replica, read, deadline).await.map_err(Failure::outcome_unknown)?.ret;
     }
     Ok(response)
+}
+
+/// Renews a job's lease as its holder would.
+pub(super) async fn renew(
+    replica: &Replica,
+    request: v1::RenewJobRequest,
+    deadline: Instant,
+) -> Result<v1::RenewJobResponse, Failure> {
+    let (worker, ttl) = renew_job_from_proto(&request)?;
+    replica.prepare_read(About::Worker(&worker), None, deadline).await?;
+    let epoch = find_and_authorize_lease(replica, &worker, &request.job_id, request.epoch).await?;
+
+    let ended = || Failure::from(Refusal::LeaseEnded { worker: worker.clone(), epoch, end: None });
+    let renewal = replica.node.read(|state| state.renewal_by_job(&worker, &request.job_id, epoch, ttl));
+    let (revision, mut results) = replica.renewals.renew(vec![renewal.ok_or_else(ended)?], deadline).await?;
+
+    match results.pop() {
+        Some(result) if result.interrupted => Err(Failure::new(reasons::INTERRUPTED, result.detail)),
+        Some(result) if result.refused.is_empty() => {
+            Ok(v1::RenewJobResponse { header: Some(replica.header(revision, false)), result: Some(result) })
+        }
+        _ => Err(ended()),
+    }
+}
+
+/// Returns the epoch of the running or ended lease that a request means, if the caller may stop its job. `epoch` is zero
+/// if the request names none.
+async fn find_and_authorize_lease(
+    replica: &Replica,
+    worker: &WorkerId,
+    job_id: &str,
+    epoch: u64,
+) -> Result<Token, Failure> {
+    let epoch = if epoch == 0 { find_epoch(replica, worker, job_id).await? } else { Token(epoch) };
+    let (job, _) = find_job(replica, worker, epoch).await?;
+    if job.job_id != job_id {
+        return Err(not_busy_with_job_error(replica, worker, job_id));
+    }
+
+    access::caller().record_job(&job.job_id);
+    access::check_team(&replica.node, &worker.pool, job.job_labels.get(TEAM_LABEL).map(String::as_str))?;
+    Ok(epoch)
 }
 
 /// Looks for the job `job_id` among the running and recently ended jobs of `worker`, and returns the fencing token
@@ -207,5 +241,5 @@ fn not_busy_with_job_error(replica: &Replica, worker: &WorkerId, job_id: &str) -
     });
     let Some(status) = status else { return Refusal::WorkerNotFound { worker: worker.clone() }.into() };
 
-    Failure::new(reasons::JOB_NOT_FOUND, format!("cannot return worker {worker} for job {job_id}: it is {status}"))
+    Failure::new(reasons::JOB_NOT_FOUND, format!("worker {worker} does not have job {job_id}: it is {status}"))
 }

@@ -10,7 +10,8 @@ use remuda_registry::lease::{JobOutcome, Renewal};
 use remuda_registry::selector::{Condition, Labels, Requirement, Selector};
 use remuda_registry::worker::{StateKind, TargetState, Worker};
 use remuda_registry::{
-    Command, Identity, LogTime, Millis, Request, RequestId, RequestMark, SecretHash, SessionId, WorkerId, due, limits,
+    Command, Identity, LogTime, Millis, Request, RequestId, RequestMark, SecretHash, SessionId, Token, WorkerId, due,
+    limits,
 };
 
 use super::{Checked, Naming, POOL, World};
@@ -118,6 +119,9 @@ impl World {
                 (Command::ReturnJob(Box::new(request)), stops)
             }
             (5, Some(request)) => (Command::CancelAcquire { request, not_after: LogTime(self.bench.now) }, true),
+            (6 | 7, _) if self.bench.state.feature_level() >= limits::OBLIGATIONS_LEVEL => {
+                return self.renew_by_job(&worker, epoch);
+            }
             _ => {
                 let renewal = Renewal { worker, epoch, secret: SECRET, ttl: Some(self.random_ttl()) };
                 (Command::RenewLeases { renewals: vec![renewal] }, false)
@@ -128,6 +132,31 @@ impl World {
             self.holders.retain(|other| other.epoch != epoch);
         }
         self.apply(command).map(drop)
+    }
+
+    /// Renews a lease without its secret. As in the server, anything can happen between the lookup and the commit.
+    fn renew_by_job(&mut self, worker: &WorkerId, epoch: Token) -> Checked {
+        let ttl = Some(self.random_ttl());
+        let Some(renewal) = self.bench.state.renewal_by_job(worker, "job", epoch, ttl) else { return Ok(()) };
+        if self.rng.chance(500) {
+            self.step()?;
+        }
+
+        let lease = |world: &Self| world.bench.state.worker(worker).and_then(Worker::lease).cloned();
+        let before = lease(self);
+        self.apply(Command::RenewLeases { renewals: vec![renewal] })?;
+        let after = lease(self);
+
+        if after == before {
+            return Ok(());
+        }
+        self.accepted.insert("RenewJob");
+        let was_running = before.is_some_and(|lease| lease.epoch == epoch);
+        if was_running && after.as_ref().is_some_and(|lease| lease.deadline <= lease.ends_by) {
+            Ok(())
+        } else {
+            Err(format!("a renewal of {epoch} by job left {worker} with {after:?}"))
+        }
     }
 
     fn act_as_operator(&mut self) -> Checked {

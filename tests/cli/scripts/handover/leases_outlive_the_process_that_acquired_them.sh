@@ -1,0 +1,65 @@
+# Tests renewals by job, saved leases, and the warnings about leases that are abandoned or ambiguous.
+#: dev --secure --workers 2
+#: use basics
+#: use python
+#: requires has_python_tools
+#: setup install_python_client
+export REMUDA_CACERT=~/dev/certs/ca.pem REMUDA_TOKEN_FILE=~/dev/admin.token
+acquire() { remuda acquire --pool default/w-1 --wait 20s --job "$@" -o json 2> /dev/null | jq -r .lease.epoch; }
+granted() { remuda renew w-1 --job "$@" -o json | jq -r '.results[0].granted | rtrimstr("s") | tonumber / 600 | round'; }
+
+## a renewal by job has the usual limits
+configure lease.max=2h; acquire build > /dev/null; granted build --ttl 1h; granted build --ttl 9h
+#> 6
+#> 12
+exits 3 JOB_NOT_FOUND remuda renew w-1 --job other
+quiet remuda account create stranger --role client --out stranger.token
+exits 6 ROLE_MISSING remuda renew w-1 --job build --token-file stranger.token
+quiet remuda stop build; exits 4 LEASE_ENDED remuda renew w-1 --job build
+#> [exit 0]
+
+## a reused id needs its epoch for a renewal, and causes a warning for a return
+first=$(acquire nightly); remuda return w-1 --job nightly > /dev/null; second=$(acquire nightly)
+exits 4 EPOCH_NEEDED remuda renew w-1 --job nightly; exits 4 LEASE_ENDED remuda renew w-1 --job nightly --epoch $first
+quiet remuda renew w-1 --job nightly --epoch $second; remuda return w-1 --job nightly > /dev/null
+#> remuda: {} recently had another job named nightly; returning the latest{}
+acquire nightly --lease-file third.json > /dev/null; remuda return w-1 --job nightly > /dev/null
+#> remuda: {} recently had another job named nightly; returning the latest{}
+
+## a second acquire does not lose the lease in its file
+acquire one --lease-file lease.json > /dev/null
+exits 0 'held a running lease of default/w-1' remuda acquire --wait 20s --lease-file lease.json > /dev/null
+quiet remuda return w-1; quiet remuda return --lease-file lease.json
+#> [exit 0]
+
+## Python and the command line exchange lease files
+acquire shared --lease-file first.json > /dev/null
+python - << 'END'
+import pytest, remuda
+with remuda.connect() as client:
+    with client.resume("first.json") as first, client.lease(wait=20, ttl=600) as second:
+        first.run(["echo", "resumed"])
+        pytest.raises(FileExistsError, second.save, "first.json")
+        second.save("second.json")
+        second.detach()
+    pytest.raises(remuda.LeaseLost, client.resume, "first.json")
+    pytest.raises(remuda.LeaseLost, client.renew_job, first.name, first.job)
+END
+remuda exec --lease-file second.json -- echo saved; quiet remuda return --lease-file second.json
+#> resumed
+#> saved
+
+## Python warns about abandoned leases and reused ids
+python - << 'END'
+import gc, logging, remuda
+logging.basicConfig(format="%(message)s")
+with remuda.connect() as client:
+    name = client.lease("default/w-1", job="nightly", wait=20).name
+    client.workers()
+    gc.collect()
+    client.return_worker_to_pool(name, "nightly")
+    held = client.lease(wait=20)
+END
+#> the lease of {} is no longer renewed and will expire, because its worker object no longer exists
+#> {} recently had another job named 'nightly'{}
+#> the lease of {} is no longer renewed and will expire, because its client was closed
