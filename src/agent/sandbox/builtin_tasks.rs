@@ -23,11 +23,12 @@ use super::job_process::{JobPipes, ProcessSpec};
 use super::{channel, privileges, shared};
 use crate::os::process::{self, Id};
 use crate::sandbox::{HelperTask, Launcher};
-use crate::transfer::RESULTS_LIMIT_VARIABLE;
+use crate::transfer::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE};
 
 /// The environment variables passed to the helper process: those that file copies need, and those by which cleaning
 /// identifies it.
-const HELPER_ENV_VARIABLES: [&str; 4] = ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", RESULTS_LIMIT_VARIABLE];
+const HELPER_ENV_VARIABLES: [&str; 5] =
+    ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE];
 
 /// A helper process that is waiting to enter a job's sandbox.
 pub(super) struct WaitingHelperProcess {
