@@ -96,6 +96,7 @@ test-long:
 	REMUDA_SEEDS=500 cargo test --test scaling
 	.ci/test chaos --minimum-calls
 	packaging/load "$(TARGET)/debug" 1 >/dev/null
+	REMUDA_SEEDS=500 REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/results/test
 	$(MAKE) --keep-going test-clusters test-runners test-cleanup test-console
 
 ## Run every cluster test, including the slow ones
