@@ -15,7 +15,7 @@ remuda fetch; cat README
 
 ## an old client's fetch leaves time for a retry
 dev; quiet remuda run . -d --fetch report -- touch report; when 'find ~/dev -name unread | grep .'
-$OLD/remuda fetch; echo $((($(cat ~/dev/agent-1/jobs/*/unread) - $(date +%s) + 300) / 600 * 10)) minutes
+$OLD/remuda fetch; echo "$((($(cat ~/dev/agent-1/jobs/*/unread) - $(date +%s) + 300) / 600))0 minutes"
 #> report
 #> 60 minutes
 

@@ -4,7 +4,7 @@
 #: use basics
 #: use roots
 start_host() {
-  mkdir -p ~/disk; mount -t tmpfs -o size=100m disk ~/disk; STATE=~/disk/state; reserve_user_ids
+  mkdir -p ~/disk; mount -t tmpfs -o size=100m disk ~/disk; export STATE=~/disk/state; reserve_user_ids
   WORKERS=0 dev --root off; configure "cleaning.folders=['$HOME/disk/{worker}']"
   add_agent "commands = false"$'\n'"$1" ''; free
 }
