@@ -60,8 +60,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// Gives every method of the generated server traits a body that responds with `UNIMPLEMENTED`, so that a new call does
 /// not break a program that implements a service.
 ///
-/// Tonic's own option for this also removes the associated types of streams, which such programs define. A new call that
-/// returns a stream adds such a type, so it needs a service of its own.
+/// Tonic's own option for this also removes the associated types of streams, which such programs define. A new call
+/// that returns a stream adds such a type, so it needs a service of its own.
 fn with_default_bodies(code: &str) -> String {
     // The methods of clients start with `pub`.
     const METHOD_START: &str = "\n        async fn ";

@@ -113,7 +113,8 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     )
 }
 
-/// Stores a lease whose `file` has been overwritten in its worker's default file, unless the cluster says that it is over.
+/// Stores a lease whose `file` has been overwritten in its worker's default file, unless the cluster says that it is
+/// over.
 async fn keep_replaced_lease(client: &Client, key: &LeaseKey, file: &Path) {
     match client.lease(&key.worker).await {
         Ok(lease) if lease.epoch != key.epoch => return,

@@ -60,8 +60,8 @@ pub(crate) struct LeaseFileContent {
     execution_endpoint: String,
 }
 
-/// Reads an integer as JSON tools may have rewritten it: as a string, or in floating-point notation. It is always written
-/// as a number, which earlier releases require.
+/// Reads an integer as JSON tools may have rewritten it: as a string, or in floating-point notation. It is always
+/// written as a number, which earlier releases require.
 fn deserialize_integer<'de, D: Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
     let digits = match serde_json::Value::deserialize(input)? {
         serde_json::Value::String(text) => text,

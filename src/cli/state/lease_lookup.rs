@@ -104,8 +104,8 @@ pub(crate) async fn find_lease(
     }
 }
 
-/// Returns the true epoch of a lease whose file has passed through a JSON tool that rounds large numbers. Returns `None`
-/// unless the worker's current lease has another epoch and accepts the file's secret.
+/// Returns the true epoch of a lease whose file has passed through a JSON tool that rounds large numbers. Returns
+/// `None` unless the worker's current lease has another epoch and accepts the file's secret.
 async fn find_exact_epoch(client: &Client, key: &LeaseKey) -> Option<u64> {
     let request = GetLeaseRequest { worker: key.worker.to_string(), read: None };
     let response = client.request_with(CallOptions::within(EXACT_EPOCH_TIMEOUT), request).await.ok()?.answer;

@@ -76,8 +76,8 @@ pub fn line(text: &str, offset: usize) -> usize {
     text.as_bytes()[..offset.min(text.len())].iter().filter(|byte| **byte == b'\n').count() + 1
 }
 
-/// Describes a TOML syntax error in `text`. If its line has an invisible character, as text copied from a web page often
-/// does, the description names it.
+/// Describes a TOML syntax error in `text`. If its line has an invisible character, as text copied from a web page
+/// often does, the description names it.
 pub fn describe_syntax_error(text: &str, error: &toml::de::Error) -> String {
     let index = line(text, error.span().map_or(0, |span| span.start)) - 1;
     let is_invisible = |c: &char| (c.is_whitespace() && !c.is_ascii()) || matches!(c, '\u{200b}' | '\u{feff}');

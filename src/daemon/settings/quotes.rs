@@ -13,7 +13,8 @@ pub fn unquote(text: &str) -> &str {
     QUOTES.into_iter().find_map(inside).unwrap_or(text)
 }
 
-/// Removes the whitespace and quotes around `text`, a file system path that was given as the value of the setting `key`.
+/// Removes the whitespace and quotes around `text`, a file system path that was given as the value of the setting
+/// `key`.
 ///
 /// Earlier releases took the quotes literally, and stored their data below a directory named `"`. Such a path is kept
 /// as it is, because a process that ignored it would start with no data.

@@ -63,8 +63,8 @@ impl<'a> Baseline<'a> {
         paths.filter(is_requested).filter(|path| self.is_missing(path)).map(Path::to_owned).collect()
     }
 
-    /// Returns `true` if a file has the contents of a project file that is missing. Renaming a directory does not change
-    /// the ctimes of the files in it.
+    /// Returns `true` if a file has the contents of a project file that is missing. Renaming a directory does not
+    /// change the ctimes of the files in it.
     fn is_moved_project_file(&self, source: &Path, metadata: &Metadata) -> bool {
         let missing_hashes = self.missing_hashes.get_or_init(|| {
             let missing = self.project_files.iter().filter(|(path, _)| self.is_missing(as_path(path)));

@@ -101,8 +101,8 @@ fn receive_results(wanted: &Wanted, merger: &mut Merger<'_>, from: impl Read, re
     }
 }
 
-/// Creates a temporary staging directory in the nearest existing parent of a file that is being fetched. Missing parents
-/// are not created yet, because the user may have deleted them.
+/// Creates a temporary staging directory in the nearest existing parent of a file that is being fetched. Missing
+/// parents are not created yet, because the user may have deleted them.
 fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<StagingDirectory> {
     // Git runs commands named in its configuration, so protect `.git`. Some file systems ignore case.
     if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {

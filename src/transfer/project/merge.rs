@@ -1,4 +1,5 @@
-//! Merges fetched files into a local directory, by comparing the job's version, the local one and the one that was sent.
+//! Merges fetched files into a local directory, by comparing the job's version, the local one and the one that was
+//! sent.
 //!
 //! # Invariants
 //!

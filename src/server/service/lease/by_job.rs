@@ -98,8 +98,8 @@ pub(super) async fn renew(
     }
 }
 
-/// Returns the epoch of the running or ended lease that a request means, if the caller may stop its job. `epoch` is zero
-/// if the request names none.
+/// Returns the epoch of the running or ended lease that a request means, if the caller may stop its job. `epoch` is
+/// zero if the request names none.
 async fn find_and_authorize_lease(
     replica: &Replica,
     worker: &WorkerId,

@@ -68,8 +68,8 @@ impl ResultDirectory {
         Some(Self { path: record.path.into(), kind, since: record.since }).filter(|found| found.path.is_dir())
     }
 
-    /// Chooses a directory for a job that has no record, and prints a note unless it belongs to the job's project. `job`
-    /// is `None` if the cluster has forgotten the job.
+    /// Chooses a directory for a job that has no record, and prints a note unless it belongs to the job's project.
+    /// `job` is `None` if the cluster has forgotten the job.
     pub(super) fn guess(key: &LeaseKey, job: Option<&Job>, since: SystemTime) -> Self {
         let job_key = job.and_then(|job| job.job_labels.get(JOB_KEY_LABEL));
         let may_have_project = job.is_none() || job_key.is_some();
