@@ -64,6 +64,7 @@ async def _find_running_lease(cluster: Cluster, stored: LeaseProof, *, may_be_ro
             return None
         raise
 
+    may_be_rounded = may_be_rounded or lease.granted_revision == stored.granted_revision
     matches = float(lease.epoch) == float(stored.epoch) if may_be_rounded else lease.epoch == stored.epoch
     return lease if matches else None
 
@@ -71,7 +72,12 @@ async def _find_running_lease(cluster: Cluster, stored: LeaseProof, *, may_be_ro
 def _read(path: Path) -> LeaseProof:
     try:
         fields = json.loads(path.read_bytes())
-        return LeaseProof(worker=fields["worker"], epoch=int(fields["epoch"]), secret=bytes.fromhex(fields["secret"]))
+        return LeaseProof(
+            worker=fields["worker"],
+            epoch=int(fields["epoch"]),
+            secret=bytes.fromhex(fields["secret"]),
+            granted_revision=int(fields.get("grantedRevision", 0)),
+        )
     except (KeyError, TypeError, ValueError):
         raise invalid(f"{path} is not a lease file") from None
 

@@ -54,7 +54,8 @@ class Worker:
         self._lease = lease
         self._has_failed = False
         self._exit_code: int | None = None
-        self._has_run = False
+        # A resumed lease may have run its first command in another process.
+        self._has_run = lease.has_sent_command
         self._is_detached = False
 
     def __repr__(self) -> str:
@@ -97,6 +98,8 @@ class Worker:
 
         The lease then expires, unless someone calls `Client.renew_job` or resumes it from a file.
         """
+        if self._has_failed:
+            log.warning("the failure of job %r is not reported, because %s was detached", self.job, self.name)
         self._is_detached = True
         self._lease.is_over = True
 

@@ -49,6 +49,22 @@ remuda exec --lease-file second.json -- echo saved; quiet remuda return --lease-
 #> resumed
 #> saved
 
+## a resumed worker does not replay the first command, and a file with a rounded epoch is not overwritten
+python - << 'END'
+import json, pathlib, pytest, remuda
+with remuda.connect() as client, client.lease(wait=20, ttl=600) as worker:
+    worker.run("echo >> runs; wc -l < runs", shell=True)
+    file = pathlib.Path("lease.json")
+    worker.save(file)
+    worker.detach()
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"epoch": float(worker.epoch)}))
+    with client.resume(file) as resumed, client.lease(wait=20) as other:
+        resumed.run("echo >> runs; wc -l < runs", shell=True)
+        pytest.raises(FileExistsError, other.save, file)
+END
+#> 1
+#> 2
+
 ## Python warns about abandoned leases and reused ids
 python - << 'END'
 import gc, logging, remuda
