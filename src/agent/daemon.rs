@@ -154,7 +154,7 @@ impl Agent {
         let context = Arc::new(AgentContext {
             link: create_cluster_link(config, &identity)?,
             agent: identity.id.clone(),
-            cleaner: HostCleaner::start(&host, &tasks, &stop),
+            cleaner: HostCleaner::start(&host, !config.commands, &tasks, &stop),
             distance: host.distance(),
             slots,
             metrics: Metrics::new(),

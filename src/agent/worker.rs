@@ -34,6 +34,7 @@ use crate::worker::state_folder::{StateFolder, WorkerRecord};
 
 mod cleaner;
 pub mod execution;
+mod external_jobs;
 pub mod link;
 pub mod readiness_file;
 mod report;

@@ -17,11 +17,12 @@ use tokio_util::task::TaskTracker;
 
 use crate::cleanup::background_deletion;
 use crate::cleanup::caches::CacheTrimmer;
-use crate::host::{Host, oom};
+use crate::host::{Host, WorkerPaths, oom};
 use crate::processes::{Target, spawn_blocking_in_span};
 use crate::residue::baseline;
 use crate::rootfs::{TemplateManager, lease};
 use crate::sandbox::RootSpec;
+use crate::worker::external_jobs;
 use crate::worker::state::CleaningRun;
 use crate::{cleanup, directories, supervisor};
 
@@ -77,6 +78,7 @@ const OPERATOR_RESUMED_CAUSE: &str = "RESUMED";
 /// The [`Cleaner`] that runs cleaning plans on the real host.
 pub(crate) struct HostCleaner {
     host: Arc<Host>,
+    is_lease_only: bool,
     /// A signal that wakes the background task that deletes the files of ended jobs.
     deletion_wakeup: Arc<Notify>,
     caches: Arc<CacheTrimmer>,
@@ -89,7 +91,12 @@ pub(crate) struct HostCleaner {
 impl HostCleaner {
     /// Creates the cleaner and spawns its background tasks on `tasks`. They delete the files of ended jobs and maintain
     /// caches and root file system templates until `stop` is cancelled.
-    pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
+    pub(crate) fn start(
+        host: &Arc<Host>,
+        is_lease_only: bool,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Arc<Self> {
         let deletion_wakeup = Arc::new(Notify::new());
         tasks.spawn(background_deletion::delete_job_files_in_background(
             Arc::clone(host),
@@ -99,7 +106,14 @@ impl HostCleaner {
         let caches = Arc::new(CacheTrimmer::default());
         tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
         let templates = TemplateManager::new(host, &deletion_wakeup, tasks, stop);
-        Arc::new(Self { host: Arc::clone(host), deletion_wakeup, caches, templates, passed: Mutex::default() })
+        Arc::new(Self {
+            host: Arc::clone(host),
+            is_lease_only,
+            deletion_wakeup,
+            caches,
+            templates,
+            passed: Mutex::default(),
+        })
     }
 }
 
@@ -117,6 +131,7 @@ impl Cleaner for HostCleaner {
         let resumed = assigned.cause == OPERATOR_RESUMED_CAUSE;
         let job = assigned.job_id.clone();
         let epoch = assigned.epoch;
+        let is_lease_only = self.is_lease_only;
         let deletion_wakeup = Arc::clone(&self.deletion_wakeup);
         let caches = Arc::clone(&self.caches);
         let templates = Arc::clone(&self.templates);
@@ -136,6 +151,14 @@ impl Cleaner for HostCleaner {
                 templates.apply_settings(roots.pool(), plan.generation, plan.root.as_ref());
             }
             templates.begin_cleaning(&roots, plan.root.as_ref());
+
+            if is_lease_only
+                && resumed
+                && job.is_empty()
+                && let Err(error) = run_blocking(external_jobs::accept_operator_changes, &roots, &plan).await
+            {
+                tracing::warn!(worker, %error, "cannot accept the current links and mounts of cleaning.folders");
+            }
 
             let worker_roots = roots.clone();
             let prepared = spawn_blocking_in_span(move || {
@@ -167,6 +190,14 @@ impl Cleaner for HostCleaner {
                 && let Err(error) = oom::report(&roots, run, oom_kills_in(receipt))
             {
                 tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
+            }
+
+            if is_lease_only
+                && receipt.as_ref().is_ok_and(reports_clean_worker)
+                && let Err(error) = run_blocking(external_jobs::record_clean_directories, &roots, &plan).await
+            {
+                tracing::error!(worker, %error, "cannot record the real paths of cleaning.folders");
+                return None;
             }
 
             if !cancel.is_cancelled() && receipt.as_ref().is_ok_and(reports_clean_worker) {
@@ -224,6 +255,15 @@ impl Cleaner for HostCleaner {
         let known = passed.entry(worker.to_owned()).or_default();
         *known = token.max(*known);
     }
+}
+
+async fn run_blocking(
+    function: fn(&WorkerPaths, &v1::CleaningPlan) -> io::Result<()>,
+    worker_paths: &WorkerPaths,
+    plan: &Arc<v1::CleaningPlan>,
+) -> io::Result<()> {
+    let (worker_paths, plan) = (worker_paths.clone(), Arc::clone(plan));
+    spawn_blocking_in_span(move || function(&worker_paths, &plan)).await?
 }
 
 fn oom_kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {

@@ -303,8 +303,9 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         // The first failure has already had the siblings checked.
         let is_known = matches!(cause, Cause::HostUnhealthy | Cause::Retry);
-        // Lease-only workers stand for separate resources, and their jobs do not run on the agent's host.
-        if is_known || self.needs_handover(worker) || !self.has_feature_level(limits::SETTINGS_LEVEL) {
+        // Lease-only workers stand for separate resources, unless their agent says that they are its host.
+        let is_separate = self.needs_handover(worker) && self.receipt_source(worker) != ReceiptSource::Host;
+        if is_known || is_separate || !self.has_feature_level(limits::SETTINGS_LEVEL) {
             return;
         }
 
