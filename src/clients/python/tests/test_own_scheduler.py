@@ -21,6 +21,7 @@ exec 7>"$top/${PWD##*/}.user"
 flock -n 7 || echo "$1 shares its worker" >>"$top/violations"
 [ -z "$(ls -A)" ] || echo "$1 found files" >>"$top/violations"
 echo "$1" | tee artifact >>"$top/started"
+case $1 in endless-*) setsid sh -c 'while [ -d "$0" ]; do sleep 1; done' "$top" & ;; esac
 while [ -d "$top" ]; do
   sleep 0.3
   [ "$(cat artifact)" = "$1" ] || echo "$1 lost its files" >>"$top/violations"
@@ -37,7 +38,7 @@ def require(*programs):
 
 @pytest.fixture
 def lab(executable, tmp_path):  # noqa: ARG001
-    require(str(GRPCURL / "grpcurl"), "jq", "go", "protoc-gen-go-grpc")
+    require(str(GRPCURL / "grpcurl"), "jq", "fuser", "go", "protoc-gen-go-grpc")
     subprocess.run([ROOT / "src/clients/go-example/build", tmp_path / "go-scheduler"], check=True)
 
     with GuideCluster("--secure", replicas=3, workers=0) as lab:
