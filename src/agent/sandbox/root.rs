@@ -40,6 +40,7 @@ use crate::os::process::Id;
 use crate::os::{process, record};
 
 mod cached_home;
+mod daemon_sockets;
 mod devices;
 mod enter;
 mod filter;

@@ -30,7 +30,9 @@ const UNFINISHED_DIRECTORY: &str = "overridden-new";
 const FINISHED_DIRECTORY: &str = "overridden";
 /// The maximum depth to which the cached home directory is inspected. Deeper directories are removed whole, because
 /// each level holds two descriptors.
-const MAX_DEPTH: usize = 128;
+pub(super) const MAX_DEPTH: usize = 128;
+/// The mount point of the home directory without the caches. It exists only if a daemon has a socket or FIFO there.
+pub(super) const ORIGINAL_HOME: &str = "/run/.remuda-home";
 
 /// Removes the entries of a job's cached home directory that would hide files in `template_home`, the home directory of
 /// its root file system template. `lease` is the lease's directory. Safe to retry after a failure or crash.
@@ -63,6 +65,10 @@ fn visit_directory(cached: &OwnedFd, template: Option<&OwnedFd>, removed: &Owned
             }
             // The overlay records a deletion as a character device. Jobs cannot create any other.
             FileType::Directory | FileType::CharacterDevice => false,
+            // A link to the socket of an earlier job's daemon leads nowhere.
+            FileType::Symlink if is_added => {
+                !rustix::fs::readlinkat(cached, &name, Vec::new())?.to_bytes().starts_with(ORIGINAL_HOME.as_bytes())
+            }
             _ => is_added,
         };
         if !is_kept {
@@ -110,13 +116,13 @@ fn visit_subdirectory(
     Ok(true)
 }
 
-fn open_subdirectory(parent: impl AsFd, name: &CStr) -> rustix::io::Result<OwnedFd> {
+pub(super) fn open_subdirectory(parent: impl AsFd, name: impl rustix::path::Arg) -> rustix::io::Result<OwnedFd> {
     let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     rustix::fs::openat2(parent, name, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), resolve)
 }
 
 /// Lists a directory. Every file system that can hold an overlay's upper layer reports the types of its entries.
-fn list_entries(directory: &OwnedFd) -> io::Result<Vec<(CString, FileType)>> {
+pub(super) fn list_entries(directory: &OwnedFd) -> io::Result<Vec<(CString, FileType)>> {
     let mut entries = Vec::new();
     for entry in rustix::fs::Dir::read_from(directory)? {
         let entry = entry?;

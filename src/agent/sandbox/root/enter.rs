@@ -31,7 +31,7 @@ use super::layers::{attach_mount, clone_mount, mount_overlay};
 use super::mount_points::open_mount_point;
 use super::{
     ErrorContext as _, HOME_DIRECTORY, LOCK_FILE, OUTCOME_FILE_FOR_SEPARATE_DISK, RootCreationResult, RootSpec,
-    WORK_DIRECTORY, cached_home, ids, resource_limits,
+    UPPER_LAYER, WORK_DIRECTORY, cached_home, daemon_sockets, ids, resource_limits,
 };
 use crate::os::cgroup::{self, Cgroup};
 use crate::os::process::Id;
@@ -117,6 +117,8 @@ impl LeaseRootFs {
         let work = clone_mount(&if has_own_disk { self.outcome.clone() } else { self.lease.join("work") }, false)?;
         crate::os::syscalls::mount_setattr(work.as_fd(), MountAttrFlags::MOUNT_ATTR_NODEV, None)?;
         let lease = self.has_caches.then(|| clone_mount(&self.lease, false)).transpose()?;
+        let may_hide_sockets = self.has_caches && !has_own_disk && !self.spec.start.is_empty();
+        let upper_layer = may_hide_sockets.then(|| File::open(self.folder.join(UPPER_LAYER))).transpose()?;
 
         let mounts = File::open(format!("/proc/{}/ns/mnt", root_init.pid))?;
         unshare(UnshareFlags::FS)?;
@@ -147,7 +149,21 @@ impl LeaseRootFs {
         attach_mount(&lease, LEASE_MOUNT_POINT)?;
         let home = self.mount_home_overlay().context(HOME_DIRECTORY);
         rustix::mount::unmount(LEASE_MOUNT_POINT, UnmountFlags::DETACH)?;
-        home.and(as_job(&|| fs::remove_dir(LEASE_MOUNT_POINT)))
+        home.and(as_job(&|| fs::remove_dir(LEASE_MOUNT_POINT)))?;
+
+        // Search only now, because a daemon may still be starting. The current directory is beneath the overlay.
+        let Some(upper_layer) = upper_layer else { return Ok(()) };
+        let home = std::env::current_dir()?;
+        let sockets = daemon_sockets::find(upper_layer, &home).context(HOME_DIRECTORY)?;
+        if !sockets.is_empty() {
+            as_job(&|| fs::create_dir_all(cached_home::ORIGINAL_HOME))?;
+            let point = open_mount_point(Path::new(cached_home::ORIGINAL_HOME))?;
+            let original = clone_mount(Path::new("."), false)?;
+            rustix::process::fchdir(point)?;
+            attach_mount(&original, ".")?;
+            daemon_sockets::link_to_originals(&home, &sockets, self.spec.ids).context(HOME_DIRECTORY)?;
+        }
+        Ok(())
     }
 
     /// Overlays the lease's `home` directory on the home directory in the root file system, which may contain tools
