@@ -2,7 +2,7 @@
 //! roots created from it for workers.
 //!
 //! ```text
-//!   `keeper`, one task per pool:   `source`, `snapshot` ──> `builder`: prepare, test
+//!   `keeper`, one task per pool:   `fetch`, `source`, `snapshot` ──> `builder`: prepare, test
 //!                                  ──> `store`: the pool's current template
 //!   `lease`:                       current template ──> a root for a free worker, or for a lease that has none
 //!   `requested`:                   a job's own image, or no network ──> a root for that lease
@@ -12,6 +12,8 @@
 //! `sandbox::root` mounts and enters a root, and ordinary cleaning removes it.
 
 mod builder;
+mod fetch;
+mod host_directories;
 mod host_limits;
 mod keeper;
 pub(crate) mod lease;

@@ -17,12 +17,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use remuda_client::execution::RegistryLogin;
+use remuda_wire::convert::root::HOST;
 use remuda_wire::image::ImageName;
 use remuda_wire::v1::RootSettings;
 use remuda_wire::v1::root_settings::Network;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::fetch::FetchRecord;
 use super::source::{self, TemplateSource};
 use super::store::{self, CurrentTemplate, Template};
 use super::{lease, owners};
@@ -158,11 +160,14 @@ impl TemplateBuilder {
         self.test_template(&CurrentTemplate { settings: settings.clone(), template: template.clone() }).await?;
         fs::remove_dir(&base)?;
 
-        if !settings.fetch.is_empty() && (is_first_template || !Path::new(&settings.from).exists()) {
-            Path::new(&settings.from).parent().map(fs::create_dir_all).transpose()?;
-            let env = BTreeMap::from([("REMUDA_ROOT_FROM".to_owned(), settings.from.clone())]);
-            self.run("root.fetch", &settings.fetch, &env, control).await?;
+        let record = FetchRecord::new(&store::templates_directory(&host)?, &settings.from);
+        let _source_lock = if settings.from == HOST { None } else { Some(record.lock(control).await?) };
+        if settings.fetch.is_empty() {
+            record.check_finished()?;
+        } else if is_first_template || record.is_unfinished()? || !Path::new(&settings.from).exists() {
+            self.fetch(settings, record, control).await?;
         }
+
         let source = TemplateSource::resolve(&settings.from, &host)?;
         template.is_of_host = source == TemplateSource::Host;
         let walked = source.clone();
@@ -177,6 +182,28 @@ impl TemplateBuilder {
             run_blocking(move || owners::replace_unmapped_owners(&unpacked, &bounds)).await?;
         }
         Ok(source::check_base_layer(&base, &settings.from)?)
+    }
+
+    /// Runs the pool's `root.fetch` command, and records whether it has completed the source.
+    async fn fetch(
+        &self,
+        settings: &RootSettings,
+        record: FetchRecord,
+        control: &StepControl,
+    ) -> Result<(), StepError> {
+        let record = run_blocking(move || Ok(record.begin().map(|()| record)?)).await?;
+        let env = BTreeMap::from([("REMUDA_ROOT_FROM".to_owned(), settings.from.clone())]);
+        let fetched = self.run("root.fetch", &settings.fetch, &env, control).await;
+
+        run_blocking(move || {
+            if fetched.is_ok() {
+                record.finish()?;
+            } else if let Err(error) = record.roll_back() {
+                tracing::warn!(%error, "cannot delete what a failed root.fetch has created");
+            }
+            fetched
+        })
+        .await
     }
 
     /// Tests a template by creating one root file system from it and removing it again.

@@ -2,7 +2,7 @@
 //! pool.
 //!
 //! ```text
-//!   a round: test the template from before the agent started ──> is the newest one stale?
+//!   a round: test the previous template with the settings ──> is the newest one stale?
 //!            ──> build ──> test ──> current
 //! ```
 //!
@@ -12,8 +12,8 @@
 //!
 //! # Invariants
 //!
-//! * Jobs keep using the current template, with the settings that it was tested with, until a newer one passes its
-//!   test.
+//! * Only a template's files may be outdated. A job gets every other setting from its lease.
+//! * A worker passes its check only if a template has passed a test with the pool's present settings.
 //! * A cleaning run only waits if there is no current template or the worker's last root was broken, or briefly after
 //!   the settings change.
 
@@ -35,7 +35,7 @@ use super::builder::{self, TemplateBuilder, run_blocking};
 use super::source::TemplateSource;
 use super::store::{self, CurrentTemplate};
 use super::waiting::WaitingRoots;
-use super::{host_limits, lease};
+use super::{host_directories, host_limits, lease};
 use crate::host::{Host, WorkerPaths};
 use crate::images::ImagePuller;
 use crate::os::record;
@@ -93,7 +93,8 @@ struct TemplateRefreshTask {
 
 #[derive(Debug, Clone, Default)]
 struct TemplateStatus {
-    /// The template from which jobs' root file systems are created. It has passed a test since the agent started.
+    /// The template from which jobs' root file systems are created. It has passed a test since the agent started
+    /// and since the pool's settings last changed.
     current: Option<Arc<CurrentTemplate>>,
     /// Whether a template is being built because the current one does not match the pool's settings or source.
     is_building: bool,
@@ -175,7 +176,7 @@ impl TemplateManager {
 
         known.keeper.take().inspect(|keeper| keeper.cancel.cancel());
         known.status.send_modify(|status| {
-            status.current.take_if(|_| settings.is_none());
+            status.current = None;
             (status.is_building, status.failure, status.failed_check) = (true, None, None);
         });
 
@@ -198,17 +199,32 @@ impl TemplateManager {
                 while !cancel.is_cancelled() {
                     this.refresh(&pool, &settings, &status, &cancel).await;
                     this.release_unused_templates(None).await;
-                    let _ = cancel
-                        .run_until_cancelled(tokio::time::timeout(
-                            limits::REFRESH_INTERVAL,
-                            refresh_requested.notified(),
-                        ))
+                    cancel
+                        .run_until_cancelled(this.wait_until_refresh_is_due(&settings, &status, &refresh_requested))
                         .await;
                 }
             } else {
                 this.release_unused_templates(Some(&pool)).await;
             }
         });
+    }
+
+    /// Waits for the next periodic check of a pool's template, for a request, or until the host can no longer show one
+    /// of the pool's directories. In the last case, the template has to pass its test again.
+    async fn wait_until_refresh_is_due(
+        &self,
+        settings: &RootSettings,
+        status: &watch::Sender<TemplateStatus>,
+        refresh_requested: &Notify,
+    ) {
+        let shows_directories = !settings.show.is_empty() && status.borrow().current.is_some();
+        tokio::select! {
+            () = tokio::time::sleep(limits::REFRESH_INTERVAL) => {}
+            () = refresh_requested.notified() => {}
+            () = host_directories::wait_until_unusable(&self.host, &settings.show), if shows_directories => {
+                status.send_modify(|status| (status.current, status.is_building) = (None, true));
+            }
+        }
     }
 
     /// Records whether a worker's last fresh root file system was broken, before cleaning removes it.
@@ -263,7 +279,7 @@ impl TemplateManager {
 
             let is_changed =
                 !pool.reported.get(worker_paths.worker()).is_some_and(|(reported, _)| reported.ends_with(MAKING));
-            (pool.status.subscribe(), is_changed && now.current.is_some_and(|it| it.settings != keeper.settings))
+            (pool.status.subscribe(), is_changed && now.current.is_none_or(|it| it.settings != keeper.settings))
         };
 
         if is_changed {
@@ -283,8 +299,9 @@ impl TemplateManager {
         };
 
         let Some(description) = status.description() else { return Ok(Err(status.failure.unwrap_or_default())) };
-        // Report now, before a job arrives, if the host has no user IDs left for this worker.
-        if let Err(error) = worker_paths.claim_fresh_root_uid_range() {
+        // Report now, before a job arrives, if the host lacks a directory or has no user IDs left for this worker.
+        let shown = plan.root.iter().try_for_each(|settings| host_directories::check_shown(&self.host, &settings.show));
+        if let Err(error) = shown.and_then(|()| worker_paths.claim_fresh_root_uid_range()) {
             return Ok(Err(error.to_string()));
         }
 
@@ -320,20 +337,16 @@ impl TemplateManager {
         worker_paths: &WorkerPaths,
         settings: &RootSettings,
     ) -> io::Result<RootSpec> {
-        let mut current = CurrentTemplate::clone(&*self.current_template(worker_paths.pool(), settings)?);
-        // The template may have older settings, which must not give the job a network that it should not have.
-        if settings.network() == root_settings::Network::None {
-            current.settings.network = settings.network;
-        }
-        lease::build_root_spec(worker_paths, &current)
+        lease::build_root_spec(worker_paths, &self.current_template(worker_paths.pool(), settings)?)
     }
 
-    /// Returns the root file system template for a job in this pool. If no background task maintains the pool's
-    /// template yet, starts one with `settings`, which come from the job's lease.
-    fn current_template(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<Arc<CurrentTemplate>> {
+    /// Returns the template for a job in this pool, combined with the `settings` of the job's lease. If no background
+    /// task maintains the pool's template yet, starts one.
+    fn current_template(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<CurrentTemplate> {
         self.apply_settings(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
-        status.current.or_else(|| self.stored_template(pool).map(Arc::new)).ok_or_else(|| {
+        let current = status.current.or_else(|| self.stored_template(pool).map(Arc::new));
+        current.map(|current| current.with_settings(settings)).ok_or_else(|| {
             let why = status.failure.unwrap_or_else(|| "it is still being built; try again".to_owned());
             io::Error::other(format!("this host has no fresh root file system for the pool yet: {why}"))
         })
@@ -391,7 +404,11 @@ impl TemplateManager {
         if let Some(failure) = &failure {
             tracing::warn!(pool, failure, "cannot build the pool's fresh root file system");
         }
-        status.send_modify(|status| (status.is_building, status.is_resuming, status.failure) = (false, false, failure));
+        status.send_modify(|status| {
+            if !cancel.is_cancelled() {
+                (status.is_building, status.is_resuming, status.failure) = (false, false, failure);
+            }
+        });
     }
 
     /// Releases the root file system templates that pools no longer need, and wakes the task that deletes unused ones.

@@ -20,7 +20,7 @@ use std::process::Stdio;
 use remuda_wire::v1::RootSettings;
 use remuda_wire::v1::root_settings::Network;
 
-use super::source;
+use super::host_directories;
 use super::store::{self, CurrentTemplate};
 use crate::config::is_reserved_variable;
 use crate::directories::aside::set_aside_for_deletion;
@@ -85,16 +85,8 @@ fn build_common_spec(
     let host = worker_paths.host();
     let worker = worker_paths.worker();
 
+    host_directories::check_shown(host, &settings.show)?;
     let show: Vec<PathBuf> = settings.show.iter().map(PathBuf::from).collect();
-    for directory in &show {
-        let with_context =
-            |error: io::Error| io::Error::new(error.kind(), format!("root.show: {}: {error}", directory.display()));
-        source::reject_overlap_with_state_dir(
-            "root.show",
-            &fs::canonicalize(directory.join(".")).map_err(with_context)?,
-            host,
-        )?;
-    }
 
     // The host's tools would hide those of an image, and may need the host's libraries.
     let tools = if image.is_some() { Vec::new() } else { host.job_defaults().tools() };
@@ -184,8 +176,9 @@ pub(crate) fn assign_root(
     let mut reusable = None;
     for token in roots.epochs()?.into_iter().rev().filter(|token| *token <= lease.epoch()).map(|it| roots.lease(it)) {
         let directory = root_directory(&token);
-        let is_same =
-            record::read::<RootSpec>(&directory.join(SPEC_FILE)).is_ok_and(|made| made.as_ref() == Some(&spec));
+        let is_same = record::read::<RootSpec>(&directory.join(SPEC_FILE))
+            .is_ok_and(|made| made.as_ref() == Some(&spec))
+            && host_directories::are_unchanged(&directory, &spec);
         if reusable.is_none() && is_same && (is_root_being_created(&directory) || check_root_usable(&directory).is_ok())
         {
             reusable = Some(token);
@@ -210,6 +203,7 @@ pub(super) fn start_root_creation(lease_paths: &LeasePaths, spec: &RootSpec) -> 
     if !spec.template.as_os_str().is_empty() {
         store::add_template_reference(&spec.template, &directory.join("template"))?;
     }
+    host_directories::record_identities(&directory, spec)?;
     record::write_unsynced(&directory.join(SPEC_FILE), spec)?;
     let lock = record::create_private_file(&directory.join(LOCK_FILE))?;
     lock.lock()?;
@@ -241,13 +235,11 @@ pub(super) fn check_root_usable(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned. A root
-/// that a job requested does not count, because that job's image or settings may be at fault.
+/// Returns `true` if creating a fresh root file system for this worker has failed since it was last cleaned.
 pub(super) fn has_root_creation_failed(worker_paths: &WorkerPaths) -> bool {
     let failed = |token: &u64| {
         let directory = root_directory(&worker_paths.lease(*token));
         matches!(RootCreationResult::read(&directory), Some(RootCreationResult::Failed(_)))
-            && !record::read::<RootSpec>(&directory.join(SPEC_FILE)).ok().flatten().is_some_and(|it| it.is_requested)
     };
     worker_paths.epochs().unwrap_or_default().iter().any(failed)
 }

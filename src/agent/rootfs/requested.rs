@@ -12,7 +12,8 @@
 //!   an agent of an earlier release.
 //! * A root may be created from a cached image while its registry is still being asked. It is recorded as ready only
 //!   after the pull has returned that same image.
-//! * A requested root that fails says nothing about the worker or the pool's template.
+//! * A requested root that fails makes the worker try a root from the pool's template. Only that trial can take the
+//!   worker out of service, because the job's image may be at fault.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;

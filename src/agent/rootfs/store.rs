@@ -30,6 +30,7 @@ use crate::directories::aside::set_aside_for_deletion;
 use crate::failpoint;
 use crate::host::{Host, WorkerPaths};
 use crate::os::record;
+use crate::processes::{StepControl, StepError};
 use crate::sandbox::root::Image;
 
 /// The subdirectory of the agent's state directory that holds the templates.
@@ -39,6 +40,8 @@ const REFERENCE_COUNT_FILE: &str = "used";
 /// The file that names a pool's current template. It is in the persistent (`kept`) directory of the pool's template
 /// builder.
 const CURRENT_TEMPLATE_FILE: &str = "root.json";
+/// The delay between attempts to take a lock that another pool or agent holds.
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A template on disk, from which jobs' fresh root file systems are created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,9 +87,20 @@ pub(super) fn template_name_prefix(settings: &RootSettings) -> String {
     blake3::hash(inputs.to_string().as_bytes()).to_hex()[..16].to_owned()
 }
 
+/// Waits for the lock named `key` in the directory of the templates.
+pub(super) async fn lock(directory: &Path, key: &str, control: &StepControl) -> Result<LockedFile, StepError> {
+    loop {
+        if let Some(lock) = try_lock_template(directory, key)? {
+            return Ok(lock);
+        }
+        control.check()?;
+        tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
+    }
+}
+
 /// Takes the lock for building and removing templates whose settings hash to `key`. Returns `None` if someone else
 /// holds it.
-pub(super) fn try_lock_template(directory: &Path, key: &str) -> io::Result<Option<LockedFile>> {
+fn try_lock_template(directory: &Path, key: &str) -> io::Result<Option<LockedFile>> {
     let lock = File::options().append(true).create(true).open(directory.join(format!("{key}.lock")))?;
     match lock.try_lock() {
         Ok(()) => Ok(Some(LockedFile(lock))),
@@ -187,6 +201,14 @@ pub(crate) fn discard_unused_templates(host: &Arc<Host>) -> io::Result<bool> {
 }
 
 impl CurrentTemplate {
+    /// Returns the same template with other settings. Only the settings that describe the template's files stay as they
+    /// are, so that an outdated template never gives a job outdated access.
+    pub(super) fn with_settings(&self, settings: &RootSettings) -> Self {
+        let RootSettings { from, image, fetch, prepare, .. } = self.settings.clone();
+        let settings = RootSettings { from, image, fetch, prepare, ..settings.clone() };
+        Self { settings, template: self.template.clone() }
+    }
+
     /// Loads the current template of a pool from the directories of its template builder. Returns `None` if there is
     /// none.
     pub(super) fn load(builder: &WorkerPaths) -> Option<Self> {

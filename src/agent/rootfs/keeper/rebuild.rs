@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use remuda_daemon::locked_file::LockedFile;
 use remuda_wire::convert::root::root_source;
 use remuda_wire::image::ImageName;
 use remuda_wire::v1::RootSettings;
@@ -13,14 +14,11 @@ use super::{TemplateStatus, as_one_line};
 use crate::images::{ImagePuller, PullErrorKind, PullProgress};
 use crate::processes::{StepControl, StepError};
 use crate::rootfs::builder::{TemplateBuilder, run_blocking};
+use crate::rootfs::fetch::FetchRecord;
 use crate::rootfs::lease;
 use crate::rootfs::source::TemplateSource;
 use crate::rootfs::store::{self, CurrentTemplate, Template};
 use crate::sandbox::root::Image;
-
-/// The delay between attempts to take the lock for building a root file system template. Templates with the same
-/// settings share one lock.
-const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Pulls the container image that the pool's `root.image` setting now refers to. Returns `None` if that is unset.
 ///
@@ -76,40 +74,81 @@ pub(super) async fn rebuild_if_outdated(
     puller: &ImagePuller,
     status: &watch::Sender<TemplateStatus>,
 ) -> Result<(), StepError> {
-    let host = Arc::clone(builder.roots.host());
-    host.retry_inconclusive_detection()?;
+    builder.roots.host().retry_inconclusive_detection()?;
     lease::check_host_supports_fresh_roots(&builder.roots)?;
 
-    // Jobs can use the template of an earlier agent process while a newer one is being built.
+    // Jobs can use the previous template while a newer one is being built, if it works with the pool's settings.
     let mut failed_test = None;
     if status.borrow().current.is_none()
         && let Some(stored) = CurrentTemplate::load(&builder.roots)
     {
-        match builder.test_template(&stored).await {
-            Ok(()) => status.send_modify(|status| {
-                status.is_building = stored.settings != *settings;
-                status.current = Some(Arc::new(stored));
-            }),
-            Err(error) => failed_test = Some((stored, error)),
+        let previous = stored.with_settings(settings);
+        match builder.test_template(&previous).await {
+            Ok(()) => {
+                if previous != stored {
+                    previous.save(&builder.roots)?;
+                }
+                publish(builder, status, previous, stored.settings != *settings);
+            }
+            Err(error) => failed_test = Some((previous, error)),
         }
     }
 
+    let template = up_to_date_template(builder, settings, puller, status).await;
+    let wanted = template.map(|(template, lock)| (CurrentTemplate { settings: settings.clone(), template }, lock));
+    let (wanted, _lock) = match (wanted, failed_test) {
+        (Ok((wanted, _)), Some((previous, error))) if wanted == previous => return Err(error),
+        (Err(StepError::Io(error)), Some((_, test_error))) if error.to_string() != test_error.to_string() => {
+            return Err(io::Error::other(format!("{error}; the previous template is unusable: {test_error}")).into());
+        }
+        (wanted, _) => wanted?,
+    };
+
+    if status.borrow().current.as_deref() != Some(&wanted) {
+        builder.test_template(&wanted).await?;
+        wanted.save(&builder.roots)?;
+        publish(builder, status, wanted, false);
+    }
+    Ok(())
+}
+
+/// Makes a template that has passed its test the current one, unless the pool's settings have changed since.
+fn publish(
+    builder: &TemplateBuilder,
+    status: &watch::Sender<TemplateStatus>,
+    tested: CurrentTemplate,
+    is_building: bool,
+) {
+    // A change of settings cancels the builder before it resets the status, so check while the status is locked.
+    status.send_modify(|status| {
+        if !builder.cancel.is_cancelled() {
+            status.current = Some(Arc::new(tested));
+            status.is_building = is_building;
+            status.failure = None;
+        }
+    });
+}
+
+/// Finds or builds the template for `settings` and the present state of its source. Also returns the lock that keeps
+/// the template from being deleted.
+async fn up_to_date_template(
+    builder: &TemplateBuilder,
+    settings: &RootSettings,
+    puller: &ImagePuller,
+    status: &watch::Sender<TemplateStatus>,
+) -> Result<(Template, LockedFile), StepError> {
+    let host = Arc::clone(builder.roots.host());
     let directory = store::templates_directory(&host)?;
     let key = store::template_name_prefix(settings);
     let control = StepControl::new(Duration::MAX, &builder.cancel);
-    let _lock = loop {
-        match store::try_lock_template(&directory, &key)? {
-            Some(lock) => break lock,
-            None => control.check()?,
-        }
-        tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
-    };
+    let lock = store::lock(&directory, &key, &control).await?;
 
     let newest = store::newest_template(&directory, &key);
     let image = current_image(builder, settings, puller, status, newest.as_ref()).await?;
     // If the source has disappeared, keep its template, unless the source can be fetched again.
     let is_fresh = match (&newest, TemplateSource::resolve(&settings.from, &host)) {
         (Some(newest), _) if image.is_some() => newest.image == image,
+        _ if FetchRecord::new(&directory, &settings.from).is_unfinished()? => false,
         // Breaking the links in place would change the template under running jobs, so it is rebuilt.
         (Some(newest), Ok(TemplateSource::Folder(_))) if !newest.copies_directories => false,
         (Some(newest), Ok(source)) => {
@@ -132,17 +171,5 @@ pub(super) async fn rebuild_if_outdated(
             template
         }
     };
-
-    let wanted = CurrentTemplate { settings: settings.clone(), template };
-    if status.borrow().current.as_deref() != Some(&wanted) {
-        match failed_test {
-            Some((stored, error)) if stored == wanted => return Err(error),
-            _ => builder.test_template(&wanted).await?,
-        }
-        wanted.save(&builder.roots)?;
-        status.send_modify(|status| {
-            (status.current, status.is_building, status.failure) = (Some(Arc::new(wanted)), false, None)
-        });
-    }
-    Ok(())
+    Ok((template, lock))
 }

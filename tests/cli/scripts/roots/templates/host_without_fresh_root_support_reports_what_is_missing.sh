@@ -14,7 +14,7 @@ REMUDA_AGENT__CGROUP=off reason
 add_lan; mount --bind /dev/null $(realpath $(command -v pasta))
 dev --root ~/system; grep -o 'To use Docker.*' ~/dev.log
 #> To use Docker in jobs, install the passt package.
-set_root root.network=own; fact root
+set_root root.network=own cleaning.attempts=1; fact evidence
 #> {}package passt is missing: install it, or set root.network = "host"
 kill $DEV; wait
 

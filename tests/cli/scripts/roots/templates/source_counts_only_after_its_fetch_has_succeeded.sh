@@ -1,0 +1,41 @@
+# Tests a `root.fetch` that fails halfway.
+#: requires has_fresh_roots
+#: use roots
+#: timeout 240
+#: unshare
+
+# fetching SCRIPT: starts a cluster whose fetch begins with the script, and fails before its last file during an outage.
+fetching() {
+  rm -rf ~/source ~/outage; dev --root ~/system
+  echo "$1; cp -a $HOME/system/. $HOME/source; [ ! -e $HOME/outage ] || exit 1; echo whole > $HOME/source/last" > ~/fetch
+  set_root root.from=$HOME/source "root.fetch=['sh', '$HOME/fetch']"; touch ~/outage
+}
+retry() { set_root root.timeout=$((++attempts))m "$@"; fact root | grep -o 'failed: .*'; job 'cat /last'; }
+
+## the source is missing, and the command skips one that exists
+fetching "[ ! -e $HOME/source ] || exit 0"; rm -r ~/source; retry; retry
+#> failed: root.fetch has failed{}
+#> whole
+#> failed: root.fetch has failed{}
+#> whole
+rm ~/outage; retry; cat ~/source/last
+#> whole
+#> whole
+
+## a new command damages an existing source, which is neither used nor deleted
+fetching "rm -f $HOME/source/last"; retry "root.fetch=['sh', '$HOME/fetch', 'new']"; retry 'root.fetch=[]'
+#> failed: root.fetch has failed{}
+#> whole
+#> failed: root.from: {} may be incomplete{}
+#> whole
+ls ~/source/etc/passwd; rm ~/outage; retry "root.fetch=['sh', '$HOME/fetch']"
+#> {}/passwd
+#> whole
+
+## files that the command has mounted are not deleted
+mkdir ~/share; touch ~/share/precious
+fetching "mkdir -p $HOME/source/mnt; [ ! -e $HOME/outage ] || mount --bind $HOME/share $HOME/source/mnt"
+rm -r ~/source; retry; ls ~/source/mnt
+#> failed: root.fetch has failed{}
+#> whole
+#> precious
