@@ -305,6 +305,9 @@ fn hint_for_error(error: &Error) -> Option<&'static str> {
              `listen` or `advertise` setting",
         );
     }
+    if error.fact("unreachable") == Some("agent") {
+        return Some("check that the worker's host and its agent are running; `remuda worker list` shows their state");
+    }
 
     let own = CLIENT_ERROR_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
     // The standard remedy for a transient error is to retry, but the client has already done that.

@@ -130,6 +130,12 @@ impl Error {
         Self::local(reason::INVALID_FIELD, Code::InvalidArgument, Outcome::Absent, message)
     }
 
+    /// Creates an `UNREACHABLE` error that concerns a worker's agent, and not the cluster. Its metadata has the key
+    /// `unreachable` with the value `agent`.
+    pub fn agent_unreachable(message: impl Into<String>) -> Self {
+        Self::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message).with_fact("unreachable", "agent")
+    }
+
     /// Returns the error for a command or a file copy on a worker that can only be leased.
     pub(crate) fn commands_disabled(worker: &crate::name::WorkerId) -> Self {
         let message = format!("{worker} can only be leased: its agent has `commands = false`");

@@ -480,7 +480,7 @@ impl Execution {
         let channel = self.connection.lock().channel.clone();
         channel.map(ExecutionServiceClient::new).ok_or_else(|| {
             let message = format!("the agent of {} is not connected to the cluster", self.key.worker);
-            Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
+            Error::agent_unreachable(message)
         })
     }
 

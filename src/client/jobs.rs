@@ -104,7 +104,10 @@ impl Logs {
 
     fn with_channel(key: &LeaseKey, channel: impl FnOnce(&str) -> Result<Channel, Error>) -> Result<Self, Error> {
         if key.execution_endpoint.is_empty() {
-            return Err(unreachable_error(&format!("the agent of {} is not connected to the cluster", key.worker)));
+            return Err(Error::agent_unreachable(format!(
+                "the agent of {} is not connected to the cluster",
+                key.worker
+            )));
         }
         Ok(Self {
             key: key.clone(),
@@ -197,7 +200,7 @@ impl Logs {
 
     async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
         let response = tokio::time::timeout(AGENT_CALL_TIMEOUT, call).await;
-        match response.map_err(|_| self.as_unreachable(unreachable_error("the call timed out")))? {
+        match response.map_err(|_| self.as_unreachable(Error::agent_unreachable("the call timed out")))? {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
                 let message = format!(
@@ -216,14 +219,10 @@ impl Logs {
     /// Reports any transient error as `UNREACHABLE`, and names the agent's address.
     fn as_unreachable(&self, error: Error) -> Error {
         let error = name_agent(error, &self.key, &self.key.execution_endpoint);
-        let unreachable = unreachable_error(error.message());
+        let unreachable = Error::agent_unreachable(error.message());
         error
             .fact(AGENT_ADDRESS)
             .into_iter()
             .fold(unreachable, |error, address| error.with_fact(AGENT_ADDRESS, address))
     }
-}
-
-fn unreachable_error(message: &str) -> Error {
-    Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message)
 }

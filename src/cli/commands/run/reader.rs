@@ -167,13 +167,7 @@ impl JobReader {
                     return Err(cause.into());
                 }
                 let message = format!("{host} has the output but does not answer{how}");
-                return Err(Error::local(
-                    reason::UNREACHABLE,
-                    tonic::Code::Unavailable,
-                    remuda_client::Outcome::Absent,
-                    message,
-                )
-                .into());
+                return Err(Error::agent_unreachable(message).into());
             }
 
             let address = cause.fact("agent_address").map(|address| format!(" at {address}")).unwrap_or_default();

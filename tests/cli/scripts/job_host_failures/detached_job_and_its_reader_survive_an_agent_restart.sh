@@ -42,6 +42,7 @@ down; when 'remuda jobs gone | grep "does not answer"'; kill -9 $holder; wait $h
 cat output
 #> one
 #> remuda: vm-2 has the output but does not answer; gone was lost after {}
-remuda logs gone 2>&1 | head -n 1
+remuda logs gone 2>&1 | head -n 2
 #> error: vm-2 has the output but does not answer; gone was lost{}
+#> hint: check that the worker's host and its agent are running{}
 up; when 'remuda logs gone'
