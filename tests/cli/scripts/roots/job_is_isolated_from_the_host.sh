@@ -26,13 +26,15 @@ find ~/tools -name new; set_root 'root.show=[]'; umount ~/tools/inner
 remuda pool update default --set root.from=/ 2>&1 | grep -o 'must not be /'
 #> must not be /
 ln -s / ~/top
-for setting in root.from="$HOME"{/top,,/dev/agent-1/workers} "root.show=['$HOME/dev']"; do
+for setting in root.from="$HOME"{/top,,/dev/agent-1/workers}; do
   set_root root.from=$HOME/system "$setting"; fact root | grep -o 'failed: root.[a-z]*:\|state_dir' | xargs
 done
 #> failed: root.from: state_dir
 #> failed: root.from: state_dir
 #> failed: root.from: state_dir
-#> failed: root.show: state_dir
+set_root root.from=$HOME/system "root.show=['$HOME/dev']"; fact state; fact evidence
+#> Maintenance
+#> root.show: {} overlaps the agent's state_dir{}
 set_root 'root.show=[]'
 
 ## a setuid program in cleaning.folders does not belong to the host's root, and is gone afterwards
