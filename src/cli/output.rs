@@ -128,9 +128,23 @@ fn add_empty_lists(message: &MessageDescriptor, value: &mut Value) {
 /// Prints a response in the given format.
 pub(crate) fn print<M: NamedMessage + Tabular>(format: Format, message: &M) -> Result<(), Failure> {
     match format {
-        _ if is_interactive(format) => print_line(&message.format_for_terminal()),
-        Format::Table => print_line(&message.table()),
+        _ if is_interactive(format) => {
+            print_line(&message.format_for_terminal())?;
+            message.problems().iter().try_for_each(|problem| print_line(&escape::line(problem)))
+        }
+        Format::Table => {
+            print_problems(message.problems());
+            print_line(&message.table())
+        }
         _ => print_value(format, &to_json(message), M::ITEMS_FIELD),
+    }
+}
+
+/// Prints errors to standard error, for output whose redirected form has no place for them. Call this before printing
+/// that output, because its reader may stop early.
+pub(crate) fn print_problems(problems: impl IntoIterator<Item = String>) {
+    for problem in problems {
+        streams::print_note(format_args!("warning: {}", escape::line(&problem)));
     }
 }
 

@@ -31,10 +31,13 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
             let client = context.client()?;
             let answer = client.request(request).await?;
             print_warnings(answer.pool.as_ref());
-            if args.toml || output::is_interactive(format) {
-                let hosts =
-                    crate::output::roots::describe_host_roots(&client, &answer.pool.clone().unwrap_or_default()).await;
-                return output::print_line(&format_pool_file(answer.pool.as_ref(), args.all, hosts));
+            if args.toml || format == output::Format::Table {
+                let roots = output::roots::describe_host_roots(&client, &answer.pool.clone().unwrap_or_default()).await;
+                if args.toml || output::is_interactive(format) {
+                    let hosts = roots.into_iter().map(|root| root.text).collect();
+                    return output::print_line(&format_pool_file(answer.pool.as_ref(), args.all, hosts));
+                }
+                output::print_problems(roots.into_iter().filter(|root| root.is_failure).map(|root| root.text));
             }
             output::print(format, &answer)
         }

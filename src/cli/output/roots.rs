@@ -15,6 +15,13 @@ const RECEIPT_FETCH_CONCURRENCY: usize = 16;
 /// The maximum number of hosts listed in one line.
 const MAX_HOSTS_LISTED: usize = 5;
 
+/// The status of the root file system on one or more hosts.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RootStatus {
+    pub(crate) text: String,
+    pub(crate) is_failure: bool,
+}
+
 /// Returns the name of the cleaning step that prepares the next job's root file system, or `None` if the pool has no
 /// such step.
 fn root_step_name(pool: &v1::Pool) -> Option<&str> {
@@ -41,7 +48,7 @@ pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -
 
 /// Describes whether the root file system that each host gives its jobs is up to date with the pool's settings, with
 /// one line per distinct status.
-pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec<String> {
+pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec<RootStatus> {
     let Some(step) = root_step_name(pool) else { return Vec::new() };
     let request = v1::ListWorkersRequest { parent: pool.name.clone(), page_size: 1000, ..Default::default() };
     let mut workers = client.list(request).await.map(|list| list.workers).unwrap_or_default();
@@ -56,32 +63,31 @@ pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec
 
     let statuses = stream::iter(hosts)
         .map(async |(host, worker)| (describe_root_status(fetch_step_result(client, worker, step).await), host));
-    let mut hosts_by_status: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut hosts_by_status: BTreeMap<RootStatus, Vec<String>> = BTreeMap::new();
     for (status, host) in statuses.buffered(RECEIPT_FETCH_CONCURRENCY).collect::<Vec<_>>().await {
         hosts_by_status.entry(status).or_default().push(host.clone());
     }
 
-    let line = |(status, hosts): (String, Vec<String>)| {
-        format!(
-            "root on {} ({}): {status}",
-            format_count(hosts.len(), "host"),
-            join_names_with_limit(hosts, MAX_HOSTS_LISTED)
-        )
+    let line = |(status, hosts): (RootStatus, Vec<String>)| {
+        let count = format_count(hosts.len(), "host");
+        let names = join_names_with_limit(hosts, MAX_HOSTS_LISTED);
+        RootStatus { text: format!("root on {count} ({names}): {}", status.text), ..status }
     };
     hosts_by_status.into_iter().map(line).collect()
 }
 
-fn describe_root_status(result: Option<v1::StepResult>) -> String {
-    let Some(result) = result else { return "not reported yet".to_owned() };
+fn describe_root_status(result: Option<v1::StepResult>) -> RootStatus {
+    let normal = |text: &str| RootStatus { text: text.to_owned(), is_failure: false };
+    let failure = |text| RootStatus { text, is_failure: true };
+
+    let Some(result) = result else { return normal("not reported yet") };
     match (result.outcome(), result.evidence.split_once(FAILED)) {
-        (Outcome::Done, Some((_, why))) => format!("outdated; building the new root failed: {why}"),
-        (Outcome::Done, None) if result.evidence.ends_with(MAKING) => {
-            "outdated; the new root is being built".to_owned()
-        }
+        (Outcome::Done, Some((_, why))) => failure(format!("outdated; building the new root failed: {why}")),
+        (Outcome::Done, None) if result.evidence.ends_with(MAKING) => normal("outdated; the new root is being built"),
         (Outcome::Done, None) => match result.evidence.split_once(UNCHECKED) {
-            Some((_, why)) => format!("possibly outdated; the image's tag could not be checked: {why}"),
-            None => "up to date".to_owned(),
+            Some((_, why)) => failure(format!("possibly outdated; the image's tag could not be checked: {why}")),
+            None => normal("up to date"),
         },
-        _ => format!("none: {}", result.evidence),
+        _ => failure(format!("none: {}", result.evidence)),
     }
 }

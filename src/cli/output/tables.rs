@@ -22,6 +22,12 @@ pub(crate) trait Tabular {
     fn format_for_terminal(&self) -> String {
         self.table()
     }
+
+    /// Returns the errors that the response reports outside its table. They follow the table on a terminal, and go to
+    /// standard error if the table is redirected.
+    fn problems(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// Formats the reason that a user gave for an action, to be appended to that user's name.

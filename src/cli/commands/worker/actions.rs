@@ -299,6 +299,10 @@ fn print_responses(
 
 pub(super) fn print_workers(format: Format, workers: Vec<Worker>) -> Result<(), Failure> {
     if !output::is_interactive(format) {
+        let is_dirty = |worker: &&Worker| worker.state() == State::Retired && !worker.uncleaned_job_id.is_empty();
+        if format == Format::Table {
+            output::print_problems(workers.iter().filter(is_dirty).map(describe_status));
+        }
         return output::print(format, &ListWorkersResponse { workers, ..Default::default() });
     }
     output::print_line(&terminal::fit_to_terminal_width(
