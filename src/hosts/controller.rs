@@ -210,6 +210,7 @@ impl Controller {
             reason: drain.reason.clone(),
             actor: self.settings.actor.clone(),
             keep_results: drain.keep_results,
+            machine_gone: drain.machine_gone,
         };
         fleet.etag = self.settings.write(request).await?.etag;
         tracing::info!(host = drain.host, reason = drain.reason, "draining a host");

@@ -3,13 +3,18 @@
 //!
 //! Neither silence nor a listing is proof on its own: networks fail, and some providers print an empty list when their
 //! cloud returns an error. A machine is lost when both agree.
+//!
+//! An operator's hold protects a machine for as long as it exists, even if it is stopped. Such a machine may be silent
+//! for days, so it is lost only once every listing has lacked it for the pool's boot timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use remuda_wire::v1::host::State;
 use remuda_wire::v1::{Host, ListHostsResponse};
 
 use crate::diagnosis::summarize;
+use crate::duration;
 use crate::machine::{Machine, Status};
 
 /// The number of consecutive machine lists from the provider that must show a problem before it is believed. A single
@@ -25,6 +30,10 @@ type Streaks = BTreeMap<String, u32>;
 pub(crate) struct Inventory {
     /// The hosts whose agents are unresponsive, and whose machines the provider does not list as running.
     down: Streaks,
+    /// Those of the hosts in `down` whose machines do not exist, each with the time of the first listing that said so.
+    absent_since: BTreeMap<String, Duration>,
+    /// The time of the latest listing.
+    listed_at: Duration,
     /// The hosts whose agents are connected although the provider does not list their machines.
     omitted: Streaks,
     /// A machine in the provider's list whose name does not have the format that Remuda gives to the hosts that it
@@ -33,7 +42,7 @@ pub(crate) struct Inventory {
 }
 
 impl Inventory {
-    pub(crate) fn observe(&mut self, machines: &[Machine], pool: &ListHostsResponse) {
+    pub(crate) fn observe(&mut self, now: Duration, machines: &[Machine], pool: &ListHostsResponse) {
         let listed: BTreeSet<&str> = machines.iter().map(|machine| machine.name.as_str()).collect();
         let alive = machines.iter().filter(|machine| machine.status == Status::Alive);
         let alive: BTreeSet<&str> = alive.map(|machine| machine.name.as_str()).collect();
@@ -45,18 +54,28 @@ impl Inventory {
             host.silent_for.is_some() && !alive.contains(host.name.as_str()) && (is_complete || is_listed(host))
         });
 
+        let existing = machines.iter().filter(|machine| !matches!(machine.status, Status::Deleting | Status::Deleted));
+        let existing: BTreeSet<&str> = existing.map(|machine| machine.name.as_str()).collect();
+        let absent = self.down.keys().filter(|host| !existing.contains(host.as_str()));
+        self.absent_since = absent.map(|host| (host.clone(), *self.absent_since.get(host).unwrap_or(&now))).collect();
+        self.listed_at = now;
+
         let prefix = pool.fleet.as_ref().map_or("", |fleet| &fleet.name_prefix);
         self.unknown = machines.iter().find(|machine| !is_host_name(&machine.name, prefix)).cloned();
     }
 
     /// Returns the names of the hosts whose agents are unresponsive and whose machines have stopped or no longer exist.
-    pub(crate) fn lost_hosts(&self) -> BTreeSet<&str> {
-        confirmed(&self.down).collect()
+    /// A host that an operator holds is included only if its machine no longer exists.
+    pub(crate) fn lost_hosts(&self, pool: &ListHostsResponse) -> BTreeSet<&str> {
+        let boot_timeout = duration(pool.settings.unwrap_or_default().boot_timeout).unwrap_or_default();
+        let is_gone = |host: &str| self.absent_since.get(host).is_some_and(|at| *at + boot_timeout <= self.listed_at);
+        let held: BTreeSet<&str> = pool.hosts.iter().filter(|host| host.held).map(|host| host.name.as_str()).collect();
+        confirmed(&self.down).filter(|host| !held.contains(host) || is_gone(host)).collect()
     }
 
-    /// Returns `true` if the cloud provider's latest list of machines left out a host whose agent is connected.
+    /// Returns `true` if the cloud provider's latest list of machines left out a host that has joined.
     pub(crate) fn has_omissions(&self) -> bool {
-        !self.omitted.is_empty()
+        !self.omitted.is_empty() || !self.absent_since.is_empty()
     }
 
     /// Returns a warning if the provider lists a machine with an unknown name, or keeps omitting a connected host. In

@@ -31,6 +31,8 @@ pub struct Drain {
     pub reason: String,
     /// Whether to keep the host until users have read the results of the detached (background) jobs that ran on it.
     pub keep_results: bool,
+    /// Whether the drain ends an operator's hold, because the host's machine no longer exists.
+    pub machine_gone: bool,
 }
 
 /// The changes that bring a pool to the right size.
@@ -53,6 +55,7 @@ pub(crate) fn plan(
     let settings = pool.settings.unwrap_or_default();
     let mut planner = Planner { pool, settings, drains: Vec::new(), drained: BTreeSet::new() };
 
+    planner.drain_held_hosts_without_machines(fleet, lost);
     planner.drain_faulty_hosts(lost);
     let missing_for_jobs = missing_workers(pool, labels);
     let missing_for_reserve = settings.min_idle.saturating_sub(planner.spare_workers());
@@ -76,6 +79,18 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
+    /// Drains the held hosts whose machines are gone, because nothing is left to investigate.
+    fn drain_held_hosts_without_machines(&mut self, fleet: &Fleet, lost: &BTreeSet<&str>) {
+        for host in self.pool.hosts.iter().filter(|host| host.held && lost.contains(host.name.as_str())) {
+            let can_unblock = host.blocking_workers > 0 && fleet.drains_gone_machines;
+            if host.silent_for.is_some() && (host.state() == State::Running || has_results(host) || can_unblock) {
+                let reason = "its machine no longer exists, which ends the operator's hold".to_owned();
+                self.drained.insert(&host.name);
+                self.drains.push(Drain { host: host.name.clone(), reason, keep_results: false, machine_gone: true });
+            }
+        }
+    }
+
     /// Drains the hosts that cannot run jobs. An unreachable host is not kept for the job results that it stores,
     /// because nobody could read them.
     fn drain_faulty_hosts(&mut self, lost: &BTreeSet<&str>) {
@@ -87,20 +102,21 @@ impl<'a> Planner<'a> {
 
         for host in hosts.iter().filter(|host| !host.held && (host.state() == State::Running || has_results(host))) {
             let silent_for = duration(host.silent_for);
+            let has_failed_for_long = host.failing && duration(host.idle_for) >= Some(self.boot_timeout());
             if lost.contains(host.name.as_str()) && silent_for >= Some(MIN_SILENCE.min(self.boot_timeout())) {
                 self.drain_discarding_results(host, "its machine has stopped or no longer exists");
             } else if silent_for >= Some(silence_timeout) {
                 self.drain_discarding_results(host, "its agent is silent");
-            } else if host.worn_out {
+            } else if host.worn_out && !awaits_inspection(host) {
                 self.drain(host, "none of its workers can return to service");
-            } else if host.failing && duration(host.idle_for) >= Some(self.boot_timeout()) {
+            } else if has_failed_for_long && !awaits_inspection(host) {
                 self.drain(host, "its workers fail their checks");
             }
         }
     }
 
     /// Drains the hosts that exceed `hosts.max`. Also drains idle hosts, unless they are needed for `hosts.min_idle` or
-    /// still store job results.
+    /// still store job results or the files of a broken worker.
     fn drain_unneeded_hosts(&mut self) {
         let mut staying: Vec<&Host> = self.pool.hosts.iter().filter(|host| !self.is_leaving(host)).collect();
         let surplus = staying.len().saturating_sub(self.settings.max as usize);
@@ -115,7 +131,7 @@ impl<'a> Planner<'a> {
 
             if position < surplus {
                 self.drain(host, "the pool has more hosts than hosts.max");
-            } else if is_idle && !is_reserve && !has_results(host) {
+            } else if is_idle && !is_reserve && !has_results(host) && !awaits_inspection(host) {
                 self.drain(host, "idle");
             } else {
                 continue;
@@ -137,7 +153,8 @@ impl<'a> Planner<'a> {
         }
 
         // A busy host frees its place only later. Otherwise results go last, starting with those that expire first.
-        replaceable.sort_by_key(|host| (host.workers.unwrap_or_default().busy, duration(host.results_kept_for)));
+        let kept_for = |host: &Host| duration(host.results_kept_for).max(duration(host.inspection_kept_for));
+        replaceable.sort_by_key(|host| (host.workers.unwrap_or_default().busy, kept_for(host)));
         replaceable.truncate((replaceable.len() + wanted).saturating_sub(places));
         for host in replaceable {
             let reason = "waiting jobs need its place";
@@ -154,7 +171,8 @@ impl<'a> Planner<'a> {
         if host.state() == State::Deleting {
             return duration(host.state_age) < Some(self.boot_timeout());
         }
-        let is_kept = host.held || has_results(host) || host.workers.unwrap_or_default().busy > 0;
+        let is_held = host.held && !self.drained.contains(host.name.as_str());
+        let is_kept = is_held || has_results(host) || host.workers.unwrap_or_default().busy > 0;
         has_failed_to_start(host) || (self.is_leaving(host) && !is_kept)
     }
 
@@ -212,12 +230,22 @@ impl<'a> Planner<'a> {
 
     fn drain(&mut self, host: &'a Host, reason: &str) {
         self.drained.insert(&host.name);
-        self.drains.push(Drain { host: host.name.clone(), reason: reason.to_owned(), keep_results: true });
+        self.drains.push(Drain {
+            host: host.name.clone(),
+            reason: reason.to_owned(),
+            keep_results: true,
+            machine_gone: false,
+        });
     }
 
     fn drain_discarding_results(&mut self, host: &'a Host, reason: &str) {
         self.drained.insert(&host.name);
-        self.drains.push(Drain { host: host.name.clone(), reason: reason.to_owned(), keep_results: false });
+        self.drains.push(Drain {
+            host: host.name.clone(),
+            reason: reason.to_owned(),
+            keep_results: false,
+            machine_gone: false,
+        });
     }
 }
 
@@ -233,6 +261,11 @@ fn is_starting(host: &Host) -> bool {
 
 fn has_results(host: &Host) -> bool {
     host.results_kept_for.is_some()
+}
+
+/// Returns `true` if a host is kept so that an operator can inspect a worker that was reported broken.
+fn awaits_inspection(host: &Host) -> bool {
+    host.inspection_kept_for.is_some()
 }
 
 /// Returns how many more workers the waiting jobs need, counting only jobs whose selectors match `labels`.

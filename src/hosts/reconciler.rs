@@ -109,7 +109,7 @@ impl Reconciler {
 
         // Without listings, a drain would only lose workers, because their host could not be deleted or replaced.
         if self.failed_listings.error.is_none() {
-            let plan = plan(pool, self.workers_per_host, &self.labels, &self.inventory.lost_hosts());
+            let plan = plan(pool, self.workers_per_host, &self.labels, &self.inventory.lost_hosts(pool));
             actions.extend(plan.drain.into_iter().map(Action::Drain));
             actions.extend((0..plan.add).map(|_| Action::Add));
         }
@@ -134,7 +134,7 @@ impl Reconciler {
     fn compare(&mut self, now: Duration, machines: &[Machine], pool: &ListHostsResponse, fleet: &Fleet) -> Vec<Action> {
         self.failed_listings = Attempts::default();
         self.rounds_until_listing = ROUNDS_PER_LISTING;
-        self.inventory.observe(machines, pool);
+        self.inventory.observe(now, machines, pool);
 
         let sweep = self.sweeper.sweep(now, machines, pool);
         let mut actions: Vec<Action> = sweep.delete.into_iter().map(Action::Delete).collect();
@@ -174,8 +174,14 @@ fn end_failed_start(host: &Host, machines: &[Machine], fleet: &Fleet) -> Option<
 
     // A machine may take a moment to appear in a listing.
     let has_settled = duration(fleet.start_error_age) >= Some(MIN_BACKOFF) || fleet.start_failures == 0;
-    has_settled
-        .then(|| Action::Drain(Drain { host: host.name.clone(), reason: host.reason.clone(), keep_results: true }))
+    has_settled.then(|| {
+        Action::Drain(Drain {
+            host: host.name.clone(),
+            reason: host.reason.clone(),
+            keep_results: true,
+            machine_gone: false,
+        })
+    })
 }
 
 #[cfg(test)]

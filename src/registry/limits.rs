@@ -213,6 +213,9 @@ pub const EXTENSIONS_LEVEL: u32 = 7;
 pub const OBLIGATIONS_LEVEL: u32 = 7;
 /// The feature level from which a pool's thresholds apply to the lease-only workers of an agent with `measure_host`.
 pub(crate) const MEASURED_HOST_LEVEL: u32 = 7;
+/// The feature level from which an operator's hold ends with a managed host's machine, and a host's failed start
+/// includes the error of the failed check.
+pub const HOST_FAILURES_LEVEL: u32 = 7;
 /// The number of removed workers and unclaimed resources whose obligations are kept. Each takes a few hundred bytes.
 pub(crate) const INHERITANCES_MAX: usize = if cfg!(test) { 3 } else { 100_000 };
 /// The maximum number of unread results of detached jobs that are recorded for a host. Every heartbeat lists them, and

@@ -1,9 +1,8 @@
 //! Table output for the `remuda hosts` commands.
 
-use remuda_daemon::escape;
 use remuda_wire::v1;
 
-use crate::output::formatting::{enum_label, format_rough_duration, format_table};
+use crate::output::formatting::{enum_label, format_count, format_rough_duration, format_table};
 use crate::output::tables::Tabular;
 
 impl Tabular for v1::ListHostsResponse {
@@ -24,11 +23,15 @@ impl Tabular for v1::ListHostsResponse {
 
     fn format_for_terminal(&self) -> String {
         let max = self.settings.unwrap_or_default().max;
-        let fleet = self.fleet.clone().unwrap_or_default();
-        let mut lines = vec![match self.hosts.len() {
+        match self.hosts.len() {
             0 => format!("The pool has no managed hosts. Its hosts.max is {max}."),
             count => format!("{}\n\n{count} of at most {max} hosts.", self.table()),
-        }];
+        }
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let fleet = self.fleet.clone().unwrap_or_default();
+        let mut lines = Vec::new();
         if fleet.awaits_adoption {
             lines.push(
                 "This cluster was restored, and leaves the hosts alone: see `remuda hosts adopt --help`.".to_owned(),
@@ -39,13 +42,26 @@ impl Tabular for v1::ListHostsResponse {
         }
         if !fleet.start_error.is_empty() {
             let age = format_rough_duration(fleet.start_error_age);
-            lines.push(format!("A host did not start {age} ago: {}", escape::line(&fleet.start_error)));
+            lines.push(format!("A host did not start {age} ago: {}", fleet.start_error));
         }
         if !fleet.provider_error.is_empty() {
-            lines.push(format!("The provider is failing: {}", escape::line(&fleet.provider_error)));
+            lines.push(format!("The provider is failing: {}", fleet.provider_error));
         }
-        lines.join("\n")
+        lines.extend(self.hosts.iter().filter_map(describe_blocked_drain));
+        lines
     }
+}
+
+/// Explains why a host's drain cannot finish without an operator. Returns `None` if it can.
+pub(crate) fn describe_blocked_drain(host: &v1::Host) -> Option<String> {
+    (host.state() == v1::host::State::Draining && host.blocking_workers > 0).then(|| {
+        format!(
+            "The drain of {} is blocked by {} that an operator keeps in Maintenance. Use `remuda worker retire` to \
+             let the host be deleted.",
+            host.name,
+            format_count(host.blocking_workers as usize, "worker")
+        )
+    })
 }
 
 /// Returns the text for a host's ABOUT column.
@@ -60,6 +76,8 @@ fn describe_host(host: &v1::Host) -> String {
         host.silent_for.filter(|_| is_running).map(|time| format!("silent for {}", format_rough_duration(Some(time)))),
         host.idle_for.map(|time| format!("idle for {}", format_rough_duration(Some(time)))),
         describe_results(host),
+        host.inspection_kept_for
+            .map(|time| format!("kept {} more for a broken worker", format_rough_duration(Some(time)))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }

@@ -166,6 +166,9 @@ impl Entry<'_> {
         if let WorkerState::Maintenance(maintenance) = &to {
             detail.reason = Some(maintenance.reason.clone());
             detail.evidence = run_result.evidence;
+            if let Some(evidence) = &detail.evidence {
+                self.record_failed_first_check(id, &maintenance.reason, evidence);
+            }
         } else if let WorkerState::Retired { reason, .. } = &to {
             detail.retired = Some(*reason);
         }

@@ -32,11 +32,13 @@ use super::pools::check_etag;
 /// The actor name that events show when the registry itself retires the remaining workers of a draining host.
 const DRAIN_ACTOR: &str = "hosts";
 
-/// A drain's policy for the unread results of detached jobs.
+/// What a drain waits for, in addition to the running jobs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum UnreadResults {
-    Keep,
-    Discard,
+enum DrainWait {
+    /// The workers that an operator keeps out of service, and the unread results of detached jobs.
+    HoldsAndResults,
+    Holds,
+    Nothing,
 }
 
 impl Entry<'_> {
@@ -67,10 +69,16 @@ impl Entry<'_> {
                 };
             }
             HostAction::Drain { host, etag, reason } => {
-                self.drain_host(&id(host), *etag, UnreadResults::Discard, actor, reason)?
+                self.drain_host(&id(host), *etag, DrainWait::Holds, actor, reason)?
             }
             HostAction::DrainKeepingResults { host, etag, reason } => {
-                self.drain_host(&id(host), *etag, UnreadResults::Keep, actor, reason)?
+                self.drain_host(&id(host), *etag, DrainWait::HoldsAndResults, actor, reason)?
+            }
+            HostAction::DrainGone { host, etag, reason } => {
+                // A connected agent proves that the machine exists.
+                let is_silent = self.host(&id(host))?.silent_since.is_some();
+                let wait = if is_silent { DrainWait::Nothing } else { DrainWait::Holds };
+                self.drain_host(&id(host), *etag, wait, actor, reason)?
             }
             HostAction::ReportResults { host, unread } => self.record_unread_results(&id(host), unread)?,
             HostAction::CheckIn => {
@@ -92,7 +100,7 @@ impl Entry<'_> {
         let host = self.host(id)?;
         self.check_deadline_passed(host.deadline.ok_or(Refusal::NothingOwed)?)?;
         if host.state == HostState::Draining {
-            self.retire_workers_of_host(id, &DRAIN_ACTOR.into());
+            self.retire_workers_of_host(id, DrainWait::Holds, &DRAIN_ACTOR.into());
         } else {
             if host.is_expected() {
                 let error = format!("it did not join within {}", self.host_rules(pool).boot_timeout);
@@ -177,14 +185,15 @@ impl Entry<'_> {
         &mut self,
         id: &HostId,
         etag: Option<u64>,
-        results: UnreadResults,
+        wait: DrainWait,
         actor: &Arc<str>,
         reason: &Arc<str>,
     ) -> Result<(), Refusal> {
         let state = self.host(id)?.state;
-        let stops_keeping_results = results == UnreadResults::Discard
+        let stops_keeping_results = wait != DrainWait::HoldsAndResults
             && self.state.host_statuses.get(id).is_some_and(|status| status.drain_keeps_results);
-        if state >= HostState::Draining && !stops_keeping_results {
+        let ends_holds = wait == DrainWait::Nothing && state == HostState::Draining;
+        if state >= HostState::Draining && !stops_keeping_results && !ends_holds {
             return Ok(());
         }
         check_etag(etag, self.state.fleet(&id.0).etag)?;
@@ -197,18 +206,17 @@ impl Entry<'_> {
             return Ok(());
         }
 
-        self.state.change_host_status(id, |status| status.drain_keeps_results = results == UnreadResults::Keep);
+        self.state.change_host_status(id, |status| status.drain_keeps_results = wait == DrainWait::HoldsAndResults);
         if state == HostState::Running {
             self.enter_host_state(id, HostState::Draining, actor);
         }
-        self.retire_workers_of_host(id, actor);
+        self.retire_workers_of_host(id, wait, actor);
         Ok(())
     }
 
-    /// Retires the workers of a Draining host, each after its lease, except those that an operator keeps out of
-    /// service. Moves the host to Deleting once all its workers are Retired and it no longer has to keep unread job
-    /// results.
-    fn retire_workers_of_host(&mut self, id: &HostId, actor: &Arc<str>) {
+    /// Retires the workers of a Draining host, each after its lease, except the held ones that the drain waits for.
+    /// Moves the host to Deleting once all its workers are Retired and it no longer has to keep unread job results.
+    fn retire_workers_of_host(&mut self, id: &HostId, wait: DrainWait, actor: &Arc<str>) {
         let host = self.state.hosts.get(id).expect("the caller has found the host");
         let agent = host.agent.clone().expect("a Draining host has an agent");
         let reason = host.reason.clone();
@@ -218,9 +226,9 @@ impl Entry<'_> {
             let next = worker.pending_move.as_ref();
             is_working && next.is_some_and(|next| next.then == TargetState::Retired && next.by == MoveOrigin::Operator)
         };
+        let is_held = |worker: &Worker| wait != DrainWait::Nothing && is_kept_by_operator(worker);
         let workers = self.state.workers_of(&agent);
-        let workers =
-            workers.filter(|worker| !is_retired(worker) && !will_retire(worker) && !is_kept_by_operator(worker));
+        let workers = workers.filter(|worker| !is_retired(worker) && !will_retire(worker) && !is_held(worker));
         let workers: Vec<WorkerId> = workers.map(|worker| worker.id.clone()).collect();
         for worker in workers {
             self.operate(&worker, &Operation::Retire { now: false }, actor, &reason, None)
@@ -412,7 +420,9 @@ fn validate_action(action: &HostAction, actor: &str) -> Result<(), Refusal> {
             violations.check_at_most("labels", labels.len(), limits::LABELS_MAX);
             ""
         }
-        HostAction::Drain { reason, .. } | HostAction::DrainKeepingResults { reason, .. } => reason,
+        HostAction::Drain { reason, .. }
+        | HostAction::DrainKeepingResults { reason, .. }
+        | HostAction::DrainGone { reason, .. } => reason,
         HostAction::ReportResults { unread, .. } => {
             violations.check_at_most("unread", unread.len(), limits::UNREAD_RESULTS_MAX);
             ""

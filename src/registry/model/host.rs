@@ -282,6 +282,17 @@ pub enum HostAction {
     },
     /// Records that the pool's host controller (`remuda hosts serve`) is running.
     CheckIn,
+    /// Drains a host whose machine no longer exists, like [`Self::Drain`]. Unless the host's agent is connected, this
+    /// also retires the workers that an operator keeps out of service.
+    DrainGone {
+        /// The host's name.
+        host: Arc<str>,
+        /// The version number (etag) of the pool's set of hosts as the caller read it, or `None` to drain the host in
+        /// any case.
+        etag: Option<u64>,
+        /// Why the host is leaving.
+        reason: Arc<str>,
+    },
 }
 
 impl HostAction {
@@ -289,6 +300,7 @@ impl HostAction {
     pub(crate) const fn feature_level(&self) -> u32 {
         match self {
             Self::DrainKeepingResults { .. } | Self::ReportResults { .. } | Self::CheckIn => limits::HOST_STATUS_LEVEL,
+            Self::DrainGone { .. } => limits::HOST_FAILURES_LEVEL,
             _ => limits::HOSTS_LEVEL,
         }
     }

@@ -8,7 +8,7 @@ use crate::id::{AgentId, PoolId, Token};
 use crate::limits;
 use crate::model::host::{Host, HostAction, HostState};
 use crate::model::job::EndedJob;
-use crate::model::worker::{Cause, StateKind, TargetState, Worker, WorkerState};
+use crate::model::worker::{Cause, MaintenanceReason, StateKind, TargetState, Worker, WorkerState};
 use crate::needs::{Detail, Need, NeedKind};
 use crate::scheduling::selector::Selector;
 use crate::store::state::State;
@@ -46,6 +46,11 @@ pub struct HostUsage {
     /// The time until which the host is kept so that the results of its detached jobs can be read. It may be in the
     /// past.
     pub results_kept_until: Option<LogTime>,
+    /// The number of workers that an operator keeps out of service, and for which a drain therefore waits.
+    pub blocking_workers: u32,
+    /// The time until which a Running host is kept so that a worker that was reported broken can be inspected. It may
+    /// be in the past.
+    pub inspection_kept_until: Option<LogTime>,
 }
 
 /// Returns `true` if an operator has put the worker into Maintenance, or has asked for that.
@@ -72,6 +77,10 @@ impl State {
             let has_no_retry = matches!(&worker.state, WorkerState::Maintenance(it) if it.retry_at.is_none());
             usage.is_worn_out &= has_no_retry;
             usage.is_held |= worker.cordon.is_some() || is_kept_by_operator(worker);
+            usage.blocking_workers += u32::from(is_kept_by_operator(worker));
+            if is_running {
+                usage.inspection_kept_until = usage.inspection_kept_until.max(self.end_of_inspection(worker));
+            }
 
             let is_failing =
                 kind == StateKind::Maintenance || worker.cleaning().is_some_and(|run| run.cause == Cause::Retry);
@@ -90,6 +99,13 @@ impl State {
                 status.results_kept_until(&pool.spec.hosts).filter(|_| is_running || status.drain_keeps_results);
         }
         HostUsage { idle_since: is_idle.then_some(last_used_at), ..usage }
+    }
+
+    /// Returns the time until which a worker that was reported broken keeps its host, or `None` for any other worker.
+    fn end_of_inspection(&self, worker: &Worker) -> Option<LogTime> {
+        let WorkerState::Maintenance(maintenance) = &worker.state else { return None };
+        let rules = self.pools.get(&worker.id.pool)?.spec.hosts;
+        (maintenance.reason == MaintenanceReason::DeclaredBroken).then(|| worker.entered.at + rules.keep_results)
     }
 
     /// Builds the command that records which job results on an agent's host nobody has read yet. `unread` identifies
@@ -184,7 +200,7 @@ impl State {
         let overdue = overdue.iter().min().map(|since| {
             ("machines are not being deleted; is `remuda hosts serve` running?".into(), overdue.len() as u64, *since)
         });
-        let failures = start.chain(provider).chain(overdue);
+        let failures = start.chain(provider).chain(overdue).chain(self.blocked_drains(pool));
         let failures = failures.map(|(detail, count, since)| need(NeedKind::HostsFailing, detail, count, Some(since)));
 
         let no_controller = self.is_controller_missing(pool).then(|| {
@@ -192,5 +208,22 @@ impl State {
             need(NeedKind::HostsFailing, detail, 1, self.controllers_seen.get(pool).copied())
         });
         failures.chain(no_controller).collect()
+    }
+
+    /// Describes the oldest drain that waits for a worker which an operator keeps out of service. Also returns the
+    /// number of such drains, and the time at which the oldest began.
+    fn blocked_drains(&self, pool: &PoolId) -> Option<(Arc<str>, u64, LogTime)> {
+        let draining = self.hosts_of(pool).filter(|(_, host)| host.state == HostState::Draining);
+        let blocked = draining.filter_map(|(name, host)| {
+            let worker = self.workers_of(host.agent.as_ref()?).find(|worker| is_kept_by_operator(worker))?;
+            Some((host.since, name, &worker.id.name))
+        });
+        let blocked: Vec<_> = blocked.collect();
+
+        let (since, host, worker) = blocked.iter().min()?;
+        let detail = format!(
+            "the drain of {host} waits for {worker}, which an operator keeps in Maintenance; retire that worker"
+        );
+        Some((detail.into(), blocked.len() as u64, *since))
     }
 }

@@ -51,6 +51,7 @@ pub(super) fn command_detail(command: &Command) -> Option<String> {
         Command::ManageHosts { action, .. } => match &**action {
             HostAction::Drain { host, .. }
             | HostAction::DrainKeepingResults { host, .. }
+            | HostAction::DrainGone { host, .. }
             | HostAction::Remove { host }
             | HostAction::FailCreation { host, .. } => Some(format!("host {host}")),
             _ => None,

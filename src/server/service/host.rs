@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use remuda_registry::account::Role;
-use remuda_registry::limits::HOST_STATUS_LEVEL;
+use remuda_registry::limits::{HOST_FAILURES_LEVEL, HOST_STATUS_LEVEL};
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{Outcome, PoolId, Request as Proposal};
 use remuda_wire::convert::Violations;
@@ -84,8 +84,11 @@ impl HostService {
         mut request: v1::DrainHostRequest,
         deadline: Instant,
     ) -> Result<v1::DrainHostResponse, Failure> {
-        // Below this level, the cluster knows of no results, and replicas of the previous release ignore the field.
-        request.keep_results &= self.replica.node.read(|state| state.feature_level() >= HOST_STATUS_LEVEL);
+        // Below these levels, the fields are ignored, as they are by the replicas of the previous release.
+        let level = self.replica.node.read(remuda_registry::State::feature_level);
+        request.keep_results &= level >= HOST_STATUS_LEVEL;
+        request.machine_gone &= level >= HOST_FAILURES_LEVEL;
+
         let Changed { header, etag, .. } = self.change(&request, deadline).await?;
         Ok(v1::DrainHostResponse { header, etag })
     }

@@ -69,7 +69,9 @@ impl HostRequest for v1::DrainHostRequest {
         let host = host_name(violations, &self.host);
         let etag = violations.etag("etag", &self.etag);
         let reason = violations.text("reason", &self.reason, limits::REASON_MAX);
-        if self.keep_results {
+        if self.machine_gone {
+            HostAction::DrainGone { host, etag, reason }
+        } else if self.keep_results {
             HostAction::DrainKeepingResults { host, etag, reason }
         } else {
             HostAction::Drain { host, etag, reason }
@@ -177,6 +179,7 @@ pub fn list_hosts_for_shape(
 fn host_to_proto(state: &State, name: &str, host: &Host, demand: &HostDemand, now: LogTime) -> v1::Host {
     let usage = state.host_usage(host);
     let age = |at: LogTime| duration(now.since(at));
+    let time_left = |end: LogTime| (end > now).then(|| duration(end.since(now)));
     let host_state = match host.state {
         HostState::Starting => v1::host::State::Starting,
         HostState::Running => v1::host::State::Running,
@@ -200,8 +203,10 @@ fn host_to_proto(state: &State, name: &str, host: &Host, demand: &HostDemand, no
         failing: usage.is_failing,
         spent_workers: usage.spent_workers,
         unread_results: saturating_u32(usage.unread_results as u64),
-        results_kept_for: usage.results_kept_until.filter(|end| *end > now).map(|end| duration(end.since(now))),
+        results_kept_for: usage.results_kept_until.and_then(time_left),
         connection_error: String::new(),
+        blocking_workers: usage.blocking_workers,
+        inspection_kept_for: usage.inspection_kept_until.and_then(time_left),
     }
 }
 
@@ -218,6 +223,7 @@ fn fleet_to_proto(state: &State, pool: &PoolId, now: LogTime) -> v1::Fleet {
         start_error: start.map(|failure| failure.error.to_string()).unwrap_or_default(),
         start_error_age: start.map(|failure| duration(now.since(failure.at))),
         checks_starts: state.feature_level() >= HOST_STATUS_LEVEL,
+        drains_gone_machines: state.feature_level() >= remuda_registry::limits::HOST_FAILURES_LEVEL,
         controller_missing: state.is_controller_missing(pool),
         provider_error: fleet.provider_failure.as_ref().map(|failure| failure.error.to_string()).unwrap_or_default(),
     }
@@ -243,6 +249,10 @@ pub(super) fn host_action_to_proto(action: &HostAction) -> v1::LogCommand {
         HostAction::DrainKeepingResults { host, etag, reason } => v1::LogCommand {
             etag: etag.map(|etag| etag.to_string()).unwrap_or_default(),
             ..command("DRAIN_KEEPING_RESULTS", host, reason)
+        },
+        HostAction::DrainGone { host, etag, reason } => v1::LogCommand {
+            etag: etag.map(|etag| etag.to_string()).unwrap_or_default(),
+            ..command("DRAIN_GONE", host, reason)
         },
         HostAction::ReportResults { host, .. } => command("REPORT_RESULTS", host, ""),
         HostAction::CheckIn => command("CHECK_IN", "", ""),

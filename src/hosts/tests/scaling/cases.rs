@@ -1,9 +1,11 @@
-//! Scenarios with one problem each. Most of them also show the violation that the policy of release 0.3.0 commits.
+//! Scenarios with one problem each. Most of them also show the violation that an earlier release commits.
 
 use remuda_registry::Millis;
+use remuda_registry::host::{HostAction, HostState};
 
 use crate::checks::Violation;
-use crate::scenario::{Damage, Fault, HOUR, Job, MINUTE, Scenario, UNMATCHED};
+use crate::results::Fetch;
+use crate::scenario::{Damage, Fault, HOUR, Hold, Job, MINUTE, Scenario, UNMATCHED};
 use crate::world::{Policy, World};
 
 fn run(scenario: &Scenario, policy: Policy) -> Result<(), Violation> {
@@ -140,5 +142,59 @@ fn an_idle_reserve_host_is_replaced_at_its_maximum_age() {
             bought += world.cloud.requested.len();
         }
         assert_eq!(bought, expected, "{policy:?}");
+    }
+}
+
+#[test]
+fn a_failed_fetch_can_be_repeated() {
+    for (is_unconfirmed, retry_after) in [(false, 3 * HOUR), (true, 55 * MINUTE)] {
+        let fetch = Fetch { retry_after: Some(retry_after), is_unconfirmed };
+        let scenario = Scenario::new(2, [Job { read_after: Some(20 * MINUTE), fetch, ..Job::new(0, MINUTE) }]);
+        assert_eq!(run(&scenario, Policy::Release040), Err(Violation::ResultDeleted));
+        assert_eq!(run(&scenario, Policy::Current), Ok(()));
+    }
+}
+
+/// Returns a scenario in which the pool's only host is held for an hour, and is damaged in the tenth minute.
+fn damaged_during_hold(hold: Hold, damage: Damage) -> Scenario {
+    let mut scenario = Scenario::new(1, [0, 10 * MINUTE].map(|at| Job::new(at, MINUTE)));
+    scenario.faults = vec![(Fault::Hold(hold, 1_000), 5 * MINUTE..65 * MINUTE), damage_all(damage, 10 * MINUTE)];
+    scenario
+}
+
+#[test]
+fn a_hold_ends_with_its_machine() {
+    for hold in [Hold::Cordon, Hold::Maintenance, Hold::MaintenanceAndDrain] {
+        let scenario = damaged_during_hold(hold, Damage::Reclaimed);
+        assert_eq!(run(&scenario, Policy::Release040), Err(Violation::JobNotServed), "{hold:?}");
+        assert!(last_wait(&scenario) < 16 * MINUTE, "{hold:?}");
+    }
+    assert_eq!(run(&damaged_during_hold(Hold::Cordon, Damage::Reclaimed), Policy::CurrentBeforeUpgrade), Ok(()));
+}
+
+#[test]
+fn a_hold_protects_a_machine_that_is_down_or_briefly_unlisted() {
+    for hold in [Hold::Cordon, Hold::Maintenance, Hold::MaintenanceAndDrain] {
+        for damage in [Damage::Stopped, Damage::Failed, Damage::Hung] {
+            let mut scenario = damaged_during_hold(hold, damage);
+            scenario.faults.push((Fault::EmptyListings, 30 * MINUTE..38 * MINUTE));
+            assert!(last_wait(&scenario) > 55 * MINUTE, "{hold:?} {damage:?}");
+        }
+    }
+}
+
+#[test]
+fn a_hold_is_not_ended_before_the_upgrade_or_while_its_agent_is_connected() {
+    let scenario = damaged_during_hold(Hold::Maintenance, Damage::DiskFull);
+    for (policy, expected) in [(Policy::Release040, HostState::Running), (Policy::Current, HostState::Draining)] {
+        let mut world = World::new(&scenario, policy);
+        while world.cluster.now < 6 * MINUTE {
+            world.step();
+        }
+
+        let host = world.operator.investigations.keys().next().unwrap();
+        let drain = HostAction::DrainGone { host: host.as_str().into(), etag: None, reason: "gone".into() };
+        assert_eq!(world.cluster.manage(drain).is_ok(), policy == Policy::Current);
+        assert_eq!(world.cluster.host_state(host), Some(expected));
     }
 }

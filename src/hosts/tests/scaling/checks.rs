@@ -7,7 +7,7 @@ use remuda_registry::host::HostState;
 use remuda_registry::worker::{Cause, Worker};
 
 use crate::controller::MAX_STALL;
-use crate::scenario::{Damage, Fault, MINUTE, Scenario};
+use crate::scenario::{Damage, Fault, Hold, MINUTE, Scenario};
 use crate::world::World;
 
 /// The time for the heartbeats, listings and calls between a cause and its effect.
@@ -36,6 +36,12 @@ pub(crate) enum Violation {
     DeletedUnderLease,
     /// A machine without a host, or a part of one, remains at the end.
     Leak,
+    /// A host whose machine is gone still has its place at the end.
+    HostWithoutMachine,
+    /// A host was given up although an operator holds it and its machine exists.
+    HoldIgnored,
+    /// A drain waits for an operator without an entry in `remuda needs`.
+    BlockedDrainNotReported,
 }
 
 /// The purchases during a fault that lets no host start.
@@ -57,6 +63,8 @@ pub(crate) struct Checker {
     /// The latest time at which each machine had a result to keep.
     kept_result_at: BTreeMap<String, u64>,
     names: BTreeSet<String>,
+    /// The held hosts that the controller has given up.
+    given_up: BTreeSet<String>,
     futile: Option<FutilePurchases>,
     last_progress_at: u64,
     last_right_size_at: u64,
@@ -87,6 +95,7 @@ impl Checker {
         }
 
         self.check_safety(world)?;
+        self.check_holds(world)?;
         self.check_results(world)?;
         self.check_backoff(world)?;
         self.check_progress(world, is_recovering)?;
@@ -106,6 +115,11 @@ impl Checker {
 
         let has_host = |name: &String| cluster.state.hosts_of(&cluster.pool).any(|(host, _)| **host == **name);
         require(cloud.leftovers.is_empty() && cloud.machines.keys().all(has_host), Violation::Leak)?;
+        let mut joined = cluster
+            .state
+            .hosts_of(&cluster.pool)
+            .filter(|(_, host)| matches!(host.state, HostState::Running | HostState::Draining));
+        require(joined.all(|(name, _)| cloud.machines.contains_key(&**name)), Violation::HostWithoutMachine)?;
         require(cluster.now <= self.last_full_reserve_at + REACTION_TIME, Violation::ReserveMissing)?;
         require(!cluster.reports_failing_hosts(), Violation::FalseAlarm)
     }
@@ -130,6 +144,28 @@ impl Checker {
         Ok(())
     }
 
+    fn check_holds(&mut self, world: &World<'_>) -> Result<(), Violation> {
+        let World { scenario, cluster, cloud, operator, .. } = world;
+        let omits_machines = |fault| matches!(fault, Fault::EmptyListings | Fault::PartialListings);
+        let omissions = || scenario.faults.iter().filter(|(fault, _)| omits_machines(*fault)).map(|(_, period)| period);
+        let has_long_omission = omissions().any(|period| period.start + self.boot_timeout <= cluster.now)
+            && omissions().any(|period| (period.start..period.end + MAX_STALL).contains(&cluster.now));
+
+        for (name, investigation) in &operator.investigations {
+            let is_drained = investigation.hold == Hold::MaintenanceAndDrain;
+            let expected = if is_drained { HostState::Draining } else { HostState::Running };
+
+            if cluster.host_state(name) == Some(expected) {
+                require(!is_drained || cluster.reports_failing_hosts(), Violation::BlockedDrainNotReported)?;
+            } else if self.given_up.insert(name.clone()) {
+                // Nobody can know that a machine exists if it is silent, and its provider keeps omitting it.
+                let is_silent = cloud.machines.get(name).is_some_and(|machine| !machine.is_responsive());
+                require(is_silent && has_long_omission, Violation::HoldIgnored)?;
+            }
+        }
+        Ok(())
+    }
+
     fn check_results(&mut self, world: &World<'_>) -> Result<(), Violation> {
         let World { scenario, cluster, cloud, jobs, .. } = world;
         let now = cluster.now;
@@ -141,10 +177,13 @@ impl Checker {
 
         self.kept_result_at.retain(|_, at| now < *at + REACTION_TIME);
         for (name, machine) in cloud.machines.iter().filter(|(_, machine)| machine.is_responsive()) {
-            if !machine.unread.values().any(|result| now < result.read_at.min(result.ended_at + self.keep_results)) {
+            let unexpired = || machine.results.values().filter(|result| now < result.ended_at + self.keep_results);
+            if unexpired().any(|result| now < result.dispensable_at()) {
+                self.kept_result_at.insert(name.clone(), now);
+            }
+            if !unexpired().any(|result| now < result.stored_at()) {
                 continue;
             }
-            self.kept_result_at.insert(name.clone(), now);
 
             // A result is lost as soon as its host is given up, however long the deletion takes.
             let (_, host) = cluster.state.hosts_of(&cluster.pool).find(|(host, _)| ***host == **name).unzip();

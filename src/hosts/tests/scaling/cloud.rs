@@ -5,21 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use remuda_hosts::{Listing, Machine, Status};
 use remuda_registry::Token;
 
+use crate::results::JobResult;
 use crate::rng::Rng;
 use crate::scenario::{Damage, Fault, Scenario};
-
-/// The result of a detached job.
-pub(crate) struct JobResult {
-    pub(crate) ended_at: u64,
-    pub(crate) read_at: u64,
-}
 
 /// A machine that exists.
 pub(crate) struct Instance {
     /// The time at which the agent starts, unless it has.
     pub(crate) boots_at: Option<u64>,
     pub(crate) damage: Option<Damage>,
-    pub(crate) unread: BTreeMap<Token, JobResult>,
+    pub(crate) results: BTreeMap<Token, JobResult>,
 }
 
 impl Instance {
@@ -57,7 +52,7 @@ impl Cloud {
     }
 
     pub(crate) fn create(&mut self, scenario: &Scenario, now: u64, name: &str) -> Result<(), String> {
-        let mut machine = Instance { boots_at: Some(now + scenario.boot_time), damage: None, unread: BTreeMap::new() };
+        let mut machine = Instance { boots_at: Some(now + scenario.boot_time), damage: None, results: BTreeMap::new() };
         for fault in scenario.faults_at(now) {
             match fault {
                 Fault::Quota(quota) if self.machines.len() >= quota => {

@@ -1,7 +1,7 @@
 //! The real registry with one pool, and the simulated clock.
 
 use remuda_registry::command::Bootstrap;
-use remuda_registry::host::HostAction;
+use remuda_registry::host::{HostAction, HostState};
 use remuda_registry::needs::NeedKind;
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::{
@@ -63,6 +63,11 @@ impl Cluster {
             Outcome::HostsChanged { host, .. } => Ok(host.to_string()),
             other => panic!("unexpected outcome: {other}"),
         }
+    }
+
+    /// Returns the state of a host, or `None` if it has been removed.
+    pub(crate) fn host_state(&self, name: &str) -> Option<HostState> {
+        self.state.hosts_of(&self.pool).find(|(host, _)| ***host == *name).map(|(_, host)| host.state)
     }
 
     /// Returns `true` if `remuda needs` would list `HOSTS_FAILING`.

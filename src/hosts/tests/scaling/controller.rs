@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use remuda_hosts::{Action, Drain, Listing, Machine, Reconciler};
 use remuda_registry::host::HostAction;
+use remuda_registry::limits::{HOST_FAILURES_LEVEL, HOST_STATUS_LEVEL};
 use remuda_registry::{HostShape, Refusal, SecretHash};
 use remuda_wire::convert::host::list_hosts_for_shape;
 use remuda_wire::v1::ListHostsResponse;
@@ -66,6 +67,11 @@ impl<'a> Controller<'a> {
 
         let actions = match self.policy {
             Policy::Current | Policy::CurrentBeforeUpgrade => self.decide(cluster, cloud),
+            Policy::Release040 => {
+                let mut actions = self.decide(cluster, cloud);
+                actions.retain(|action| !matches!(action, Action::Drain(drain) if drain.machine_gone));
+                actions
+            }
             Policy::Released | Policy::ReleasedAfterUpgrade => {
                 let listing = cloud.list(self.scenario, cluster.now, &mut self.rng);
                 released::decide(self.scenario, &self.shape, cluster, listing)
@@ -103,6 +109,7 @@ impl<'a> Controller<'a> {
     }
 
     fn perform(&mut self, action: Action, cluster: &mut Cluster, cloud: &mut Cloud) -> Result<(), Refusal> {
+        let level = cluster.state.feature_level();
         let action = match action {
             Action::Delete(machine) => {
                 self.start_call(cluster.now, Request::Delete(machine));
@@ -114,7 +121,10 @@ impl<'a> Controller<'a> {
                 HostAction::ReportProvider { error: (!error.is_empty()).then(|| error.into()) }
             }
             Action::Report { host, error } => HostAction::FailCreation { host: host.into(), error: error.into() },
-            Action::Drain(Drain { host, reason, keep_results: true }) if self.policy == Policy::Current => {
+            Action::Drain(Drain { host, reason, machine_gone: true, .. }) if level >= HOST_FAILURES_LEVEL => {
+                HostAction::DrainGone { host: host.into(), etag: None, reason: reason.into() }
+            }
+            Action::Drain(Drain { host, reason, keep_results: true, .. }) if level >= HOST_STATUS_LEVEL => {
                 HostAction::DrainKeepingResults { host: host.into(), etag: None, reason: reason.into() }
             }
             Action::Drain(Drain { host, reason, .. }) => {

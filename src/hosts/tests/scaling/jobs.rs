@@ -8,8 +8,9 @@ use remuda_registry::limits::WAIT_MAX;
 use remuda_registry::{Command, JobId};
 use remuda_wire::selector;
 
-use crate::cloud::{Cloud, JobResult};
+use crate::cloud::Cloud;
 use crate::cluster::{Cluster, SECRET};
+use crate::results::JobResult;
 use crate::scenario::Scenario;
 
 #[derive(Default)]
@@ -45,7 +46,8 @@ impl Jobs {
             let epoch = lease.epoch;
             if now >= *self.started_at.entry(index).or_insert(now) + job.length {
                 if let Some((machine, delay)) = cloud.machines.get_mut(row.agent.as_str()).zip(job.read_after) {
-                    machine.unread.insert(epoch, JobResult { ended_at: now, read_at: now + delay });
+                    let result = JobResult { ended_at: now, first_download_at: now + delay, fetch: job.fetch };
+                    machine.results.insert(epoch, result);
                 }
                 let job = lease.job.clone();
                 let outcome = JobOutcome::Success;

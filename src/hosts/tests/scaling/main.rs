@@ -1,5 +1,5 @@
-//! A closed-loop simulation of managed hosts: the real registry and reconciler, with models of a cloud, of agents and
-//! of jobs. All times are in simulated seconds.
+//! A closed-loop simulation of managed hosts: the real registry and reconciler, with models of a cloud, of agents, of
+//! jobs and of an operator. All times are in simulated seconds.
 //!
 //! `REMUDA_SEEDS` sets the number of random scenarios. `REMUDA_SEED` selects one, and prints what happens in it.
 
@@ -10,10 +10,12 @@ mod cloud;
 mod cluster;
 mod controller;
 mod jobs;
+mod operator;
 #[allow(dead_code)]
 #[path = "../../../registry/tests/bench/receipt.rs"]
 mod receipt;
 mod released;
+mod results;
 #[path = "../../../registry/tests/bench/rng.rs"]
 mod rng;
 mod scenario;

@@ -33,7 +33,12 @@ pub(crate) fn decide(scenario: &Scenario, shape: &HostShape, cluster: &Cluster, 
     let sweep = sweep(&machines, &pool);
     let plan = plan(&pool, shape.workers, &labels);
     let drains = sweep.abandon.iter().map(|host| (&*host.name, &*host.reason)).chain(plan.drain);
-    let drains = drains.map(|(host, reason)| Drain { host: host.into(), reason: reason.into(), keep_results: false });
+    let drains = drains.map(|(host, reason)| Drain {
+        host: host.into(),
+        reason: reason.into(),
+        keep_results: false,
+        machine_gone: false,
+    });
 
     let mut actions: Vec<Action> = sweep.delete.into_iter().cloned().map(Action::Delete).collect();
     actions.extend(sweep.remove.into_iter().map(|host| Action::Remove(host.into())));

@@ -7,6 +7,7 @@ use remuda_registry::pool::PoolSpec;
 use remuda_registry::sharing::Limit;
 use remuda_wire::selector;
 
+use crate::results::{Fetch, UNCONFIRMED_GRACE};
 use crate::rng::Rng;
 
 pub(crate) const MINUTE: u64 = 60;
@@ -24,11 +25,20 @@ pub(crate) struct Job {
     pub(crate) is_limited: bool,
     /// For a detached job, how long after its end someone reads its result.
     pub(crate) read_after: Option<u64>,
+    pub(crate) fetch: Fetch,
 }
 
 impl Job {
     pub(crate) fn new(arrives_at: u64, length: u64) -> Self {
-        Self { arrives_at, length, workers: 1, selector: "", is_limited: false, read_after: None }
+        Self {
+            arrives_at,
+            length,
+            workers: 1,
+            selector: "",
+            is_limited: false,
+            read_after: None,
+            fetch: Fetch::default(),
+        }
     }
 }
 
@@ -53,6 +63,17 @@ pub(crate) enum Fault {
     FailingDeletions,
     /// Controllers are restarted and paused, and their calls are delayed.
     UnstableControllers,
+    /// An operator holds this share of the hosts, in thousandths, that run when the period begins.
+    Hold(Hold, u64),
+}
+
+/// What an operator does to one worker of a host in order to investigate it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Hold {
+    Cordon,
+    Maintenance,
+    /// The operator also drains the host, which has to wait for the worker.
+    MaintenanceAndDrain,
 }
 
 /// A permanent fault of a machine.
@@ -113,6 +134,11 @@ impl Scenario {
         spec.reuse.max_uses = one_of(rng, &[None, None, None, Some(1), Some(7)]);
         spec.reuse.max_age = rng.chance(150).then_some(Millis::mins(40));
         spec.idle_check = rng.chance(200).then_some(Millis::mins(2));
+
+        scenario.faults.extend(random_holds(rng));
+        for job in &mut scenario.jobs {
+            job.fetch = random_fetch(rng);
+        }
         scenario
     }
 
@@ -170,6 +196,7 @@ fn random_jobs(rng: &mut Rng) -> Vec<Job> {
         selector: if rng.chance(30) { UNMATCHED } else { one_of(rng, &["", "", "os=linux"]) },
         is_limited: rng.chance(limited_share),
         read_after: rng.chance(detached_share).then(|| rng.below(2 * HOUR)),
+        fetch: Fetch::default(),
     };
     arrivals.into_iter().map(draw).collect()
 }
@@ -199,4 +226,27 @@ fn random_faults(rng: &mut Rng) -> Vec<(Fault, Range<u64>)> {
 fn random_damage(rng: &mut Rng) -> Fault {
     let damage = one_of(rng, &[Damage::Reclaimed, Damage::Stopped, Damage::Hung, Damage::DiskFull]);
     Fault::Damage(damage, one_of(rng, &[400, 1_000]))
+}
+
+/// Draws up to two holds. Machines are often damaged during one.
+fn random_holds(rng: &mut Rng) -> Vec<(Fault, Range<u64>)> {
+    let mut faults = Vec::new();
+    for _ in 0..rng.below(3) {
+        let hold = one_of(rng, &[Hold::Cordon, Hold::Maintenance, Hold::MaintenanceAndDrain]);
+        let start = rng.below(HOUR);
+        let length = MINUTE + rng.below(30 * MINUTE);
+        faults.push((Fault::Hold(hold, one_of(rng, &[400, 1_000])), start..start + length));
+
+        if rng.chance(700) {
+            let damaged_at = start + rng.below(length);
+            faults.push((random_damage(rng), damaged_at..damaged_at));
+        }
+    }
+    faults
+}
+
+fn random_fetch(rng: &mut Rng) -> Fetch {
+    let is_unconfirmed = rng.chance(250);
+    let longest_delay = if is_unconfirmed { UNCONFIRMED_GRACE } else { 2 * HOUR };
+    Fetch { retry_after: rng.chance(300).then(|| rng.below(longest_delay)), is_unconfirmed }
 }

@@ -1,6 +1,6 @@
 //! Runs the parts of a simulation in steps.
 
-use remuda_registry::limits::{FEATURE_LEVEL, HOSTS_LEVEL};
+use remuda_registry::limits::{FEATURE_LEVEL, HOST_STATUS_LEVEL, HOSTS_LEVEL};
 
 use crate::agents;
 use crate::checks::{Checker, Violation};
@@ -8,6 +8,7 @@ use crate::cloud::Cloud;
 use crate::cluster::Cluster;
 use crate::controller::Controller;
 use crate::jobs::Jobs;
+use crate::operator::Operator;
 use crate::rng::Rng;
 use crate::scenario::Scenario;
 
@@ -21,6 +22,8 @@ pub(crate) enum Policy {
     CurrentBeforeUpgrade,
     /// The controller of release 0.3.0, with a current cluster.
     ReleasedAfterUpgrade,
+    /// Release 0.4.0, whose controller never drains a held host, and whose agents count every download as a read.
+    Release040,
 }
 
 pub(crate) struct World<'a> {
@@ -28,6 +31,8 @@ pub(crate) struct World<'a> {
     pub(crate) cluster: Cluster,
     pub(crate) cloud: Cloud,
     pub(crate) jobs: Jobs,
+    pub(crate) operator: Operator,
+    policy: Policy,
     controllers: Vec<Controller<'a>>,
     rng: Rng,
 }
@@ -37,18 +42,29 @@ impl<'a> World<'a> {
         let level = match policy {
             Policy::Current | Policy::ReleasedAfterUpgrade => FEATURE_LEVEL,
             Policy::Released | Policy::CurrentBeforeUpgrade => HOSTS_LEVEL,
+            Policy::Release040 => HOST_STATUS_LEVEL,
         };
         let cluster = Cluster::new(&scenario.spec, level);
         let mut rng = Rng::new(!scenario.seed);
         let controllers = (0..scenario.controllers).map(|_| Controller::new(scenario, policy, rng.next())).collect();
-        Self { scenario, cluster, cloud: Cloud::default(), jobs: Jobs::default(), controllers, rng }
+        Self {
+            scenario,
+            cluster,
+            cloud: Cloud::default(),
+            jobs: Jobs::default(),
+            operator: Operator::default(),
+            policy,
+            controllers,
+            rng,
+        }
     }
 
     pub(crate) fn step(&mut self) {
         self.cluster.advance(self.scenario.step);
         self.cloud.advance(self.scenario, self.cluster.now, &mut self.rng);
-        agents::step(self.scenario, &mut self.cluster, &mut self.cloud);
+        agents::step(self.scenario, self.policy, &mut self.cluster, &mut self.cloud);
         self.jobs.step(self.scenario, &mut self.cluster, &mut self.cloud);
+        self.operator.step(self.scenario, &mut self.cluster, &self.cloud, &mut self.rng);
         for controller in &mut self.controllers {
             controller.step(&mut self.cluster, &mut self.cloud);
         }

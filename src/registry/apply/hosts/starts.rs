@@ -10,8 +10,13 @@ use crate::apply::entry::Entry;
 use crate::id::WorkerId;
 use crate::limits;
 use crate::model::host::{FleetFailure, HostChange, HostId};
-use crate::model::worker::WorkerState;
+use crate::model::plan::Evidence;
+use crate::model::worker::{MaintenanceReason, WorkerState};
 use crate::refusal::Refusal;
+
+/// The maximum size of a failed check's error in a host's record. It fits the end of a `root.prepare` command's output,
+/// and keeps the list of a large pool's hosts small.
+const CHECK_ERROR_BYTES_MAX: usize = 512;
 
 impl Entry<'_> {
     /// Records that a host has registered its first worker.
@@ -35,7 +40,29 @@ impl Entry<'_> {
         if let Some(id) = host.map(|(id, _)| id.clone())
             && self.stop_awaiting_checks(&id)
         {
+            if self.has_feature_level(limits::HOST_FAILURES_LEVEL) {
+                self.state.change_host(&id, |host| host.reason = Arc::default());
+            }
             self.record_start_success(&id);
+        }
+    }
+
+    /// Keeps the error of a worker's failed check with its host, if none of that host's workers has passed yet. The
+    /// worker's own evidence is only on disk, and is deleted when the host is drained.
+    pub(in crate::apply) fn record_failed_first_check(
+        &mut self,
+        worker: &WorkerId,
+        reason: &MaintenanceReason,
+        Evidence(error): &Evidence,
+    ) {
+        let host = self.state.workers.get(worker).and_then(|worker| self.state.host_of_agent(&worker.agent));
+        let Some(id) = host.map(|(id, _)| id.clone()) else { return };
+        let awaits_checks = self.state.host_statuses.get(&id).is_some_and(|status| status.awaits_checks);
+
+        if awaits_checks && !error.is_empty() && self.has_feature_level(limits::HOST_FAILURES_LEVEL) {
+            let end = error.floor_char_boundary(CHECK_ERROR_BYTES_MAX);
+            let ellipsis = if end < error.len() { "..." } else { "" };
+            self.state.change_host(&id, |host| host.reason = format!("{reason}: {}{ellipsis}", &error[..end]).into());
         }
     }
 
@@ -59,6 +86,8 @@ impl Entry<'_> {
             })
             .min();
         if let Some(cause) = cause {
+            let has_error = self.has_feature_level(limits::HOST_FAILURES_LEVEL) && !host.reason.is_empty();
+            let cause = if has_error { host.reason.to_string() } else { cause };
             self.record_start_failure(id, &format!("none of its workers passed its checks: {cause}").into(), actor);
         }
     }

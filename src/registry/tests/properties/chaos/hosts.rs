@@ -20,6 +20,7 @@ impl Chaos {
         let hosts: Vec<_> = self.bench.state.hosts_of(&pool).map(|(name, host)| (name.clone(), host.state)).collect();
         let etag = self.bench.state.fleet(&pool).etag;
         let has_status = self.bench.state.feature_level() >= remuda_registry::limits::HOST_STATUS_LEVEL;
+        let ends_holds = self.bench.state.feature_level() >= remuda_registry::limits::HOST_FAILURES_LEVEL;
 
         let action = match (hosts.get(usize::try_from(turn % 2).unwrap()).cloned(), turn % 7) {
             _ if self.bench.state.fleet(&pool).awaits_adoption => HostAction::Adopt,
@@ -39,6 +40,9 @@ impl Chaos {
                 HostAction::DrainKeepingResults { host, etag: Some(etag), reason: "idle".into() }
             }
             (Some(_), 4) => HostAction::ReportProvider { error: turn.is_multiple_of(3).then(|| "denied".into()) },
+            (Some((host, _)), 5) if ends_holds => {
+                HostAction::DrainGone { host, etag: Some(etag), reason: "gone".into() }
+            }
             (Some((host, _)), _) => HostAction::Drain { host, etag: Some(etag), reason: "idle".into() },
         };
 
