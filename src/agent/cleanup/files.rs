@@ -288,10 +288,12 @@ impl<'a> LeaseFileRemoval<'a> {
             walked?;
         }
 
+        // Background tasks delete entries concurrently, and add unused templates. Neither makes an entry a leftover.
         let fresh = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
-        let (later, left): (Vec<_>, Vec<_>) = entry_names(fresh.as_fd())?
-            .into_iter()
-            .partition(|name| is_deferred && aside::is_inaccessible(host, fresh.as_fd(), name));
+        let (later, mut left): (Vec<_>, Vec<_>) = entry_names(fresh.as_fd())?.into_iter().partition(|name| {
+            aside::is_inaccessible(host, fresh.as_fd(), name) && (is_deferred || !found.contains(name))
+        });
+        left.retain(|name| !matches!(rustix::fs::statat(&fresh, name, AtFlags::SYMLINK_NOFOLLOW), Err(Errno::NOENT)));
         tally.evidence.count("deleted-later", later.len() as u64);
 
         let mut left = left.len();
