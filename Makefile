@@ -94,6 +94,7 @@ test-long:
 	.ci/releases
 	.ci/test seeds
 	REMUDA_SEEDS=500 cargo test --test scaling
+	REMUDA_SEEDS=10 cargo test --test cli-scripts random_settings_and_faults
 	.ci/test chaos --minimum-calls
 	packaging/load "$(TARGET)/debug" 1 >/dev/null
 	REMUDA_SEEDS=500 REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/results/test
