@@ -207,7 +207,11 @@ impl<'a> Planner<'a> {
             _ if has_uncounted_failure => 0,
             0 => u32::MAX,
             failures => {
-                (!hosts.iter().any(is_starting) && duration(fleet.start_error_age) >= Some(backoff(failures))).into()
+                // A host that an operator holds before it has passed its checks is one more attempt without success.
+                let mut held = hosts.iter().filter(|host| host.held && host.awaits_checks);
+                let has_waited = duration(fleet.start_error_age) >= Some(backoff(failures))
+                    && held.all(|host| duration(host.state_age) >= Some(backoff(failures.saturating_add(1))));
+                (has_waited && !hosts.iter().any(is_starting)).into()
             }
         }
     }
