@@ -7,7 +7,9 @@ FAILPOINTS=(
   agent.template.{after_base,in_prepare,before_rename}
   agent.root.{before_maker,after_{group,layers,network,first,folders},before_record}
 )
-FAULTS=({fetch,pull,prepare,start}-{fails,is-killed} directory-is-{missing,replaced} "${FAILPOINTS[@]}")
+INJECTED_FAULTS=({fetch,pull,prepare,start}-{fails,is-killed} directory-is-{missing,replaced} "${FAILPOINTS[@]}")
+[ "$REMUDA_SEED$REMUDA_SEEDS" ] ||
+  INJECTED_FAULTS=(fetch-is-killed pull-fails prepare-fails directory-is-{missing,replaced} agent.root.after_layers)
 # The number of seconds after which a wait fails.
 WAIT_TIMEOUT=90
 
@@ -168,7 +170,7 @@ repair() {
 
 # run_seed SEED: injects every fault once, in a random order.
 run_seed() {
-  local remaining=("${FAULTS[@]}") index
+  local remaining=("${INJECTED_FAULTS[@]}") index
   SEED=$1 RANDOM=$1 CURRENT_FAULT=none
   change_template directory; await is_settled
 

@@ -7,8 +7,6 @@
 #: unshare
 
 ## every job has its pool's present access and a complete template
-[ "$REMUDA_SEED$REMUDA_SEEDS" ] ||
-  FAULTS=(fetch-is-killed pull-fails prepare-fails directory-is-{missing,replaced} agent.root.after_layers)
 start_random_cluster
 for seed in ${REMUDA_SEED:-$(seq "${REMUDA_SEEDS:-1}")}; do run_seed "$seed" 2>> ~/seeds.log; done
 #> [exit 0]
