@@ -24,7 +24,7 @@ use remuda_wire::v1::root_settings::Network;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::fetch::FetchRecord;
+use super::fetch::{self, FetchRecord};
 use super::source::{self, TemplateSource};
 use super::store::{self, CurrentTemplate, Template};
 use super::{lease, owners};
@@ -164,7 +164,11 @@ impl TemplateBuilder {
         let _source_lock = if settings.from == HOST { None } else { Some(record.lock(control).await?) };
         if settings.fetch.is_empty() {
             record.check_finished()?;
-        } else if is_first_template || record.is_unfinished()? || !Path::new(&settings.from).exists() {
+        } else if is_first_template
+            || record.is_unfinished()?
+            || !Path::new(&settings.from).exists()
+            || fetch::has_command_changed(&self.roots, settings)?
+        {
             self.fetch(settings, record, control).await?;
         }
 
@@ -195,8 +199,10 @@ impl TemplateBuilder {
         let env = BTreeMap::from([("REMUDA_ROOT_FROM".to_owned(), settings.from.clone())]);
         let fetched = self.run("root.fetch", &settings.fetch, &env, control).await;
 
+        let (builder_paths, settings) = (self.roots.clone(), settings.clone());
         run_blocking(move || {
             if fetched.is_ok() {
+                fetch::record_command(&builder_paths, &settings)?;
                 record.finish()?;
             } else if let Err(error) = record.roll_back() {
                 tracing::warn!(%error, "cannot delete what a failed root.fetch has created");

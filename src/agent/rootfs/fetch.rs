@@ -12,16 +12,23 @@
 //! * The record is on disk before the command starts, and the source is on disk before the record is removed.
 //! * A source is deleted only if an unfinished fetch has created it, and nothing is mounted in it.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::locked_file::LockedFile;
+use remuda_wire::v1::RootSettings;
 use serde::{Deserialize, Serialize};
 
 use super::store;
+use crate::host::WorkerPaths;
 use crate::os::{mounts, record};
 use crate::processes::{StepControl, StepError};
+
+/// The file that has a pool's last successful fetch command for each source. If pools shared it, two with one source
+/// and different commands would take turns fetching forever.
+const COMMANDS_FILE: &str = "fetch-commands.json";
 
 #[derive(Serialize, Deserialize)]
 struct UnfinishedFetch {
@@ -107,4 +114,20 @@ impl FetchRecord {
         tracing::warn!(source = %self.source.display(), "deleted what an unfinished root.fetch had created");
         self.finish()
     }
+}
+
+/// Returns `true` if the pool last wrote its source with another command, as when `root.fetch` has been rolled back.
+pub(super) fn has_command_changed(builder_paths: &WorkerPaths, settings: &RootSettings) -> io::Result<bool> {
+    Ok(read_commands(builder_paths)?.get(&settings.from).is_some_and(|command| *command != settings.fetch))
+}
+
+/// Records that the pool's source is the result of its current fetch command.
+pub(super) fn record_command(builder_paths: &WorkerPaths, settings: &RootSettings) -> io::Result<()> {
+    let mut commands = read_commands(builder_paths)?;
+    commands.insert(settings.from.clone(), settings.fetch.clone());
+    record::write(&builder_paths.kept().join(COMMANDS_FILE), &commands)
+}
+
+fn read_commands(builder_paths: &WorkerPaths) -> io::Result<BTreeMap<String, Vec<String>>> {
+    Ok(record::read(&builder_paths.kept().join(COMMANDS_FILE))?.unwrap_or_default())
 }

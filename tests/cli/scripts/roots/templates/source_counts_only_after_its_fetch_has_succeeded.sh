@@ -39,3 +39,11 @@ rm -r ~/source; retry; ls ~/source/mnt
 #> failed: root.fetch has failed{}
 #> whole
 #> precious
+
+## a rollback does not use what the abandoned command has fetched
+fetching true; rm ~/outage
+set_root "root.fetch=['sh', '-c', 'echo abandoned > $HOME/source/last']" "root.prepare=['false']"; cat ~/source/last
+retry "root.fetch=['sh', '$HOME/fetch']" 'root.prepare=[]'; cat ~/source/last
+#> abandoned
+#> whole
+#> whole
