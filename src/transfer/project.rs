@@ -43,6 +43,7 @@ pub use fetch::{Wanted, fetch, fetch_into};
 pub use files::is_in_git_directory;
 pub use merge::{Destination, DestinationKind};
 pub(super) use receive::receive;
+pub use results::is_empty_results_stream;
 pub(super) use results::send_results;
 pub use root::reject_if_too_broad;
 pub use rules::Rules;

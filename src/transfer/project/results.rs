@@ -12,6 +12,7 @@ use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::SystemTime;
 
 use remuda_wire::agent::v1::project_part::Part;
@@ -60,6 +61,17 @@ pub(crate) fn send_results(
         files.sort_by_key(|file| file.metadata.len());
     }
     send_files(&files, limit.unwrap_or(u64::MAX), SyncStreamWriter::new(to)?, report)
+}
+
+/// Returns `true` if a stream of results with this many bytes is too short to contain a file.
+pub fn is_empty_results_stream(length: u64) -> bool {
+    static EMPTY_LENGTH: LazyLock<u64> = LazyLock::new(|| {
+        let mut stream = Vec::new();
+        let mut report = Report::new(|_| {});
+        let sent = SyncStreamWriter::new(&mut stream).and_then(|to| send_files(&[], u64::MAX, to, &mut report));
+        sent.map_or(0, |()| stream.len() as u64)
+    });
+    length <= *EMPTY_LENGTH
 }
 
 /// Sends a job's result files and ends the stream. A file that would take the compressed stream beyond `limit` bytes is

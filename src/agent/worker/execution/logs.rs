@@ -103,7 +103,11 @@ impl OutputService for Executions {
         // Use the ID as a path only if it appears in the job's record.
         let command = commands.iter().find(|command| command.id.as_deref() == id && command.readable);
         let command = command.ok_or_else(|| output_not_kept_error(true))?;
-        let is_last_command = command.is_results || !commands.iter().any(|command| command.is_results);
+        // If a job has produced none of its files, its output is all that says why.
+        let may_have_files = |command: &CommandRecord| {
+            command.is_results && (command.running || !transfer::project::is_empty_results_stream(command.bytes[0]))
+        };
+        let is_last_command = command.is_results == commands.iter().any(may_have_files);
 
         let execution = lease.execution(id);
         let offsets = [request.stdout_offset, request.stderr_offset];

@@ -18,3 +18,12 @@ remuda logs &> /dev/full; unread
 remuda logs; unread
 #> passed
 #> 0
+
+## a job that produced none of its files
+quiet remuda run . -d --fetch r -- sh -c 'echo why; exit 7'; when '(($(unread)))'
+exits 0 'no such file' remuda fetch; unread; remuda logs; unread
+#> 1
+#> why
+#> 0
+quiet remuda run . -d --fetch r -- touch r; when '(($(unread)))'; remuda logs; unread
+#> 1
