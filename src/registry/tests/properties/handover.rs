@@ -19,7 +19,7 @@ use crate::bench::rng::Rng;
 
 /// The number of seeds, unless `REMUDA_HANDOVER_SEEDS` sets another.
 const SEEDS: u64 = 120;
-const STEPS: usize = 400;
+const STEPS: usize = 480;
 /// The feature level at which the registry decides exactly as release 0.3.0 does.
 const LEVEL_OF_RELEASE_0_3: u32 = 5;
 const POOL: &str = "db";
