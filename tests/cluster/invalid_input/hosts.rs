@@ -31,6 +31,7 @@ pub(super) fn methods() -> Vec<Method> {
             .bad("host", ["".into()])
             .bad("etag", invalid_etags())
             .bad("reason", invalid_texts())
+            .any("machine_gone", "only the provider knows whether a machine exists")
             .any("keep_results", "both values are valid")
             .actor(),
         about_host("RemoveHost", json!({"pool": POOL, "host": "nobody"})).bad("host", ["".into()]),
