@@ -165,7 +165,7 @@ def test_copies_resume(cluster, tmp_path):
     stop_counter(cluster, "copier")
     cluster.run("logs", "-f", "copier")
     copy_while_killing_the_relay(cluster, "fetch", "copier", cwd=results)
-    assert (results / "result").read_bytes() == PAYLOAD
+    assert (project / "result").read_bytes() == PAYLOAD
 
 
 def test_python_loses_no_output(cluster, tmp_path):
