@@ -25,8 +25,12 @@ impl Cluster {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
                 .expect("the harness may enter the namespaces that it created");
         };
-        let runtime =
-            Builder::new_multi_thread().worker_threads(1).on_thread_start(enter_namespace).enable_all().build()?;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_stack_size(crate::THREAD_STACK_BYTES)
+            .on_thread_start(enter_namespace)
+            .enable_all()
+            .build()?;
         let client = {
             let _context = runtime.enter();
             self.new_client_for_replica(replica)

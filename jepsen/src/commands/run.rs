@@ -95,7 +95,11 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
         full: options.full,
     };
 
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .thread_stack_size(crate::THREAD_STACK_BYTES)
+        .enable_all()
+        .build()?;
     let outcome = runtime.block_on(async {
         tokio::select! {
             outcome = run(options, config, &store) => outcome,
