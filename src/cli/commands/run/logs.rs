@@ -154,13 +154,7 @@ async fn print_job_output(
     }
 
     let job = reader.job().await.filter(|job| job.state() != State::Running);
-    // The redirected output of a job that ended by itself stays exactly as the job wrote it.
-    let is_reported = |state| match state {
-        State::Succeeded => false,
-        State::Stopped | State::Lost | State::Expired => true,
-        _ => terminal::stderr_is_terminal(),
-    };
-    if let Some(job) = job.as_ref().filter(|job| is_reported(job.state())) {
+    if let Some(job) = job.as_ref().filter(|job| terminal::stderr_is_terminal() && job.state() != State::Succeeded) {
         printer.note(&format!("remuda: {}", jobs::describe_job_ending(job))).await?;
     }
 

@@ -16,8 +16,6 @@ logs -f
 #> a B c D e
 remuda logs $job 2> /dev/null | xargs
 #> a c e
-remuda logs $job 2>&1 | tail -n 1
-#> remuda: {}stopped{}
 
 ## colors are reset before a note and at the end, and only on a terminal
 remuda run --job hides -- sh -c 'printf "\033[8m"; exit 1' > /dev/null; raw 'remuda logs hides' | tail -n 2 | cat -v
