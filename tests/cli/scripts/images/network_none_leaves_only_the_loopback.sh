@@ -7,7 +7,7 @@
 ## the host's registry, the job's interfaces and its own server
 cluster; push ci:1 base; set_root root.network=host
 probe='wget -qO /dev/null 127.0.0.1:5000/v2/ 2> /dev/null && printf reached || printf unreachable
-  httpd -h /etc -p 127.0.0.1:1234 -f & printf " %s " "$(ip -o link | cut -d : -f 2 | xargs)"
+  httpd -h /etc -p 127.0.0.1:1234 -f > /dev/null 2>&1 & printf " %s " "$(ip -o link | cut -d : -f 2 | xargs)"
   until wget -qO- localhost:1234/hostname 2> /dev/null; do sleep 0.05; done'
 job "$probe"
 #> reached lo w-1

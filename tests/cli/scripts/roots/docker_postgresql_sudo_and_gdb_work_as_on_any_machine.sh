@@ -58,5 +58,5 @@ job 'pg_lsclusters | grep 5555'
 #> [exit 1]
 
 ## gdb -p
-job 'sleep 999 & gdb -p $! -batch -ex "info proc" 2>&1 | grep ^exe'
+job 'sleep 999 > /dev/null 2>&1 & gdb -p $! -batch -ex "info proc" 2>&1 | grep ^exe'
 #> exe = '/usr/bin/sleep'

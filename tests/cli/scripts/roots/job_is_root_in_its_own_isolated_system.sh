@@ -16,7 +16,7 @@ fact root
 
 ## the next job finds nothing, and neither does the template
 job 'echo x > /etc/mine; rm /bin/vi; echo ann:x:7:7::/: >> /etc/passwd; mkdir /x; mount -t tmpfs x /x
-  touch /tmp/t /run/r ~/h; setsid sleep 999 &'
+  touch /tmp/t /run/r ~/h; setsid sleep 999 > /dev/null 2>&1 &'
 job 'ls /etc/mine /bin/vi /x /tmp/t /run/r ~/h 2> /dev/null; grep ann /etc/passwd; ! pidof sleep'
 #> /bin/vi
 ls -m ~/system/etc

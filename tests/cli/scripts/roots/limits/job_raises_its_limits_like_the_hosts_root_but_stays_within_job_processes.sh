@@ -11,7 +11,7 @@ bash -c "$raise" > on-host; job "$raise" | diff on-host -
 echo "$raise" > ~/system/raise; set_root 'root.start=["sh", "-c", "sh /raise > /raised"]'
 job 'cat /raised' | diff on-host -
 #> [exit 0]
-job 'ulimit -u $(ulimit -H -u); many="for n in $(seq -s " " 40); do sleep 999 & done"
+job 'ulimit -u $(ulimit -H -u); many="for n in $(seq -s " " 40); do sleep 999 > /dev/null 2>&1 & done"
   sh -c "$many" && echo 40 fit; su joe -c "$many" 2> /dev/null || echo 80 do not'
 #> 40 fit
 #> 80 do not
