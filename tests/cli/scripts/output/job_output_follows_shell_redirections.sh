@@ -53,6 +53,7 @@ run --pool nowhere -- true; jq -c "[$?, .exitStatus, .worker, .failure.reason, .
 
 ## a job ends while its background process still writes
 timeout 30 $RUN sh -c 'yes & exit 4' 2>&1 > out | cat
+#> remuda: a background process kept the command's output open, and its later output was not collected
 #> [exit 4]
 
 ## a non-blocking pipe, as Node.js leaves it, receives all output
