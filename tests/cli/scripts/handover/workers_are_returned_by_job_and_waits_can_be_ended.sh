@@ -24,6 +24,7 @@ lease default/w-1 twin; remuda return w-1 --job twin --epoch $first > /dev/null;
 #> STATE_BUSY
 remuda return w-1 --job twin --no-wait > second
 lease default/w-1 next; remuda return w-1 --job twin --no-wait 2> /dev/null | diff - second; state w-1
+#> remuda: {} recently had another job named twin; returning the latest{}
 #> STATE_BUSY
 quiet remuda stop next; exits 4 LEASE_ENDED remuda return w-1 --job next
 
