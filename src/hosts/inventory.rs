@@ -30,7 +30,7 @@ type Streaks = BTreeMap<String, u32>;
 pub(crate) struct Inventory {
     /// The hosts whose agents are unresponsive, and whose machines the provider does not list as running.
     down: Streaks,
-    /// Those of the hosts in `down` whose machines do not exist, each with the time of the first listing that said so.
+    /// The hosts in `down` whose machines do not exist, each with the time of the first listing that said so.
     absent_since: BTreeMap<String, Duration>,
     /// The time of the latest listing.
     listed_at: Duration,

@@ -41,7 +41,7 @@ class Versions(NamedTuple):
 
 @dataclass
 class Fetch:
-    """What a fetch printed, and the places where it may have stored further files."""
+    """The messages of a fetch, and the places where it may have stored further files."""
 
     messages: str
     conflict_copies: dict

@@ -23,7 +23,7 @@ const IDENTITIES_FILE: &str = "host-directories.json";
 /// How often an agent checks that a pool's shown directories exist. A check takes a few system calls for each.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a path on the host leads to. The numbers cannot be reused while a root has the directory mounted.
+/// The identity of a host path's target. The numbers cannot be reused while a root has the directory mounted.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
     path: String,

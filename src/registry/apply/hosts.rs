@@ -32,7 +32,7 @@ use super::pools::check_etag;
 /// The actor name that events show when the registry itself retires the remaining workers of a draining host.
 const DRAIN_ACTOR: &str = "hosts";
 
-/// What a drain waits for, in addition to the running jobs.
+/// The conditions that block a drain, in addition to the running jobs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DrainWait {
     /// The workers that an operator keeps out of service, and the unread results of detached jobs.

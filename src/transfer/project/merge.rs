@@ -32,7 +32,7 @@ pub enum DestinationKind {
     Unverified,
 }
 
-/// What the client knows about the directory that receives a job's results.
+/// The relation between a job and the directory that receives its results.
 #[derive(Debug, Clone, Default)]
 pub struct Destination {
     /// How the directory is related to the job.
@@ -43,7 +43,7 @@ pub struct Destination {
     pub backups: Option<PathBuf>,
 }
 
-/// What to do with a fetched file.
+/// The action to take for a fetched file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
     /// Discard it, because it has no change by the job.

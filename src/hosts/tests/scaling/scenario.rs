@@ -67,7 +67,7 @@ pub(crate) enum Fault {
     Hold(Hold, u64),
 }
 
-/// What an operator does to one worker of a host in order to investigate it.
+/// An action that an operator takes on one worker in order to investigate its host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hold {
     Cordon,
