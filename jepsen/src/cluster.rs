@@ -63,6 +63,9 @@ use crate::plan::scenarios::Scenario;
 use fabric::{CLIENTS, Fabric, Node, address};
 use sandbox::run_tool;
 
+/// The stack size of the runtimes' threads. In a debug build, the workload's nested futures overflow the default 2 MiB.
+pub(crate) const THREAD_STACK_BYTES: usize = 16 << 20;
+
 /// Timeouts for operations on the cluster, chosen to suit a busy machine.
 mod limits {
     use std::time::Duration;

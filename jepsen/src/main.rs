@@ -22,9 +22,6 @@ mod plan;
 mod report;
 mod workload;
 
-/// The stack size of the runtimes' threads. In a debug build, the workload's nested futures overflow the default 2 MiB.
-const THREAD_STACK_BYTES: usize = 16 << 20;
-
 fn main() -> std::process::ExitCode {
     commands::main()
 }

@@ -27,7 +27,7 @@ impl Cluster {
         };
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
-            .thread_stack_size(crate::THREAD_STACK_BYTES)
+            .thread_stack_size(super::THREAD_STACK_BYTES)
             .on_thread_start(enter_namespace)
             .enable_all()
             .build()?;

@@ -97,7 +97,7 @@ pub(crate) fn test(options: &Options) -> Result<(Results, PathBuf)> {
 
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
-        .thread_stack_size(crate::THREAD_STACK_BYTES)
+        .thread_stack_size(crate::cluster::THREAD_STACK_BYTES)
         .enable_all()
         .build()?;
     let outcome = runtime.block_on(async {
