@@ -13,6 +13,9 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs, syncfs};
 /// The largest factor by which the file that reserves disk space for the next start may be shrunk to fit on a nearly
 /// full disk. A smaller file is not worth creating.
 const MIN_RESERVATION_DIVISOR: u64 = 16;
+/// The free space below which a disk counts as full, as a multiple of the reserved space. Replicas that share a disk
+/// must each release their own reservation, instead of all counting on the first one that was released.
+const FULL_DISK_RESERVATIONS: u64 = 3;
 
 fn spare_file_path(directory: &Path) -> PathBuf {
     directory.join("spare")
@@ -27,7 +30,8 @@ fn full_reservation_bytes(directory: &Path) -> io::Result<u64> {
 /// Deletes the file that reserves disk space for startup, if the disk is nearly full. Returns `true` if it was deleted.
 pub(super) fn release_if_disk_full(directory: &Path) -> io::Result<bool> {
     let disk = statvfs(directory)?;
-    let has_room = disk.f_bavail.saturating_mul(disk.f_frsize) >= full_reservation_bytes(directory)?;
+    let has_room =
+        disk.f_bavail.saturating_mul(disk.f_frsize) >= full_reservation_bytes(directory)? * FULL_DISK_RESERVATIONS;
     if has_room || fs::remove_file(spare_file_path(directory)).is_err() {
         return Ok(false);
     }
