@@ -131,7 +131,7 @@ impl Backups {
             tokio::time::sleep(time_until_next_backup(&self.standing(), self.every)).await;
             let begun = Instant::now();
             let complete = self.catch_up_with_leader(CATCH_UP_TIMEOUT).await;
-            match self.write().await {
+            match self.write(complete).await {
                 Ok(written) => {
                     if let Some(path) = written {
                         tracing::info!(path = %path.display(), complete, "wrote a backup");
@@ -183,11 +183,16 @@ impl Backups {
     }
 
     /// Writes a backup and returns its path, or `None` if the newest backup is already up to date.
-    async fn write(&self) -> io::Result<Option<PathBuf>> {
+    /// `is_caught_up` says whether this replica has all committed entries.
+    async fn write(&self, is_caught_up: bool) -> io::Result<Option<PathBuf>> {
         let applied = self.node.applied().borrow().revision.0;
-        if self.newest().await?.is_some_and(|newest| newest.revision >= applied) {
-            return Ok(None);
+        if let Some(newest) = self.newest().await? {
+            let is_current = tokio::task::spawn_blocking(move || newest.is_current(applied, is_caught_up));
+            if is_current.await.map_err(io::Error::other)?? {
+                return Ok(None);
+            }
         }
+
         if self.node.disk_is_low() {
             return Err(io::Error::other("this replica has too little free disk space"));
         }
@@ -230,6 +235,22 @@ struct BackupFile {
 }
 
 impl BackupFile {
+    /// Returns `true` if this backup is intact and includes the revision `applied`.
+    ///
+    /// Fails if it is ahead of a replica that `is_caught_up`. It would displace new backups, and a restore would prefer
+    /// it to them.
+    fn is_current(&self, applied: u64, is_caught_up: bool) -> io::Result<bool> {
+        if is_caught_up && self.revision > applied {
+            return Err(io::Error::other(format!(
+                "{} has writes that the cluster has lost: move it to another directory",
+                self.path.display()
+            )));
+        }
+
+        let verify = || Archive::open(io::BufReader::new(File::open(&self.path)?))?.unpack(None);
+        Ok(self.revision >= applied && verify().is_ok())
+    }
+
     fn age(&self) -> Duration {
         let changed = fs::metadata(&self.path).and_then(|file| file.modified()).ok();
         changed.and_then(|at| at.elapsed().ok()).unwrap_or_default()
@@ -343,6 +364,33 @@ mod tests {
         let mut names: Vec<_> = names.collect();
         names.sort();
         names
+    }
+
+    #[test]
+    fn only_an_intact_backup_of_the_clusters_history_is_current() {
+        let [state, backups] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        fs::write(state.path().join("CURRENT"), "rows").unwrap();
+        let path = directory(backups.path()).write(&snapshot(state.path(), CLUSTER, 7), UNIX_EPOCH).unwrap();
+        let backup = BackupFile { revision: 7, path };
+
+        assert!(backup.is_current(7, true).unwrap() && !backup.is_current(8, true).unwrap());
+        assert!(backup.is_current(6, false).unwrap() && backup.is_current(6, true).is_err());
+        fs::write(&backup.path, "").unwrap();
+        assert!(!backup.is_current(7, true).unwrap());
+    }
+
+    #[test]
+    fn a_damaged_backup_does_not_displace_a_good_one() {
+        let [state, backups] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let directory = BackupDirectory { keep: 1, ..directory(backups.path()) };
+        fs::write(state.path().join("CURRENT"), "rows").unwrap();
+        directory.write(&snapshot(state.path(), CLUSTER, 7), UNIX_EPOCH).unwrap();
+        let before = names(backups.path());
+
+        let later = snapshot(state.path(), CLUSTER, 8);
+        fs::write(state.path().join("CURRENT"), "rowS").unwrap();
+        directory.write(&later, UNIX_EPOCH).unwrap_err();
+        assert_eq!(names(backups.path()), before);
     }
 
     #[test]

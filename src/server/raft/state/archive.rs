@@ -28,24 +28,42 @@ const MAX_MANIFEST_BYTES: u64 = 16 << 20;
 /// Writes `snapshot` to `output` as a tar archive.
 ///
 /// # Errors
-/// Returns any error from reading the snapshot or writing to `output`.
+/// Returns any error from reading the snapshot or writing to `output`, or `InvalidData` if a file does not match
+/// the snapshot's manifest.
 pub fn write(snapshot: &SnapshotDir, output: &mut impl Write) -> io::Result<()> {
     let manifest = snapshot.manifest().encode();
     write_file(output, MANIFEST, manifest.len() as u64, manifest.as_slice())?;
     for file in &snapshot.manifest().files {
-        write_file(output, &file.name, file.length, File::open(snapshot.path().join(&file.name))?)?;
+        let path = snapshot.path().join(&file.name);
+        if write_file(output, &file.name, file.length, File::open(&path)?)?.to_hex().as_str() != file.blake3 {
+            return Err(invalid_data_error(format!(
+                "{} is damaged: it has changed since it was verified",
+                path.display()
+            )));
+        }
     }
     output.write_all(&END_MARKER)?;
     output.flush()
 }
 
-fn write_file(output: &mut impl Write, name: &str, length: u64, content: impl Read) -> io::Result<()> {
+/// Writes one file of the archive, and returns the hash of its content.
+fn write_file(output: &mut impl Write, name: &str, length: u64, content: impl Read) -> io::Result<blake3::Hash> {
     output.write_all(&tar_header(name, length)?)?;
-    let copied = io::copy(&mut content.take(length), output)?;
+
+    let mut content = content.take(length);
+    let mut hasher = blake3::Hasher::new();
+    let mut buffer = vec![0; CHUNK_BYTES];
+    while let read @ 1.. = content.read(&mut buffer)? {
+        hasher.update(&buffer[..read]);
+        output.write_all(&buffer[..read])?;
+    }
+
+    let copied = hasher.count();
     if copied < length {
         return Err(io::Error::new(ErrorKind::UnexpectedEof, format!("{name} has {copied} bytes, not {length}")));
     }
-    output.write_all(&END_MARKER[..padding_bytes(length)])
+    output.write_all(&END_MARKER[..padding_bytes(length)])?;
+    Ok(hasher.finalize())
 }
 
 /// A backup that is being read. Its manifest has already been parsed.
