@@ -11,6 +11,7 @@
 pub mod batch;
 pub mod bootstrap;
 pub mod clock;
+mod damage;
 pub mod data_dir;
 mod driver;
 mod failover;

@@ -58,7 +58,7 @@ pub struct ClusterFacts {
     pub progress: Option<BTreeMap<ReplicaId, Progress>>,
     /// The value of the `raft.snapshot_entries` setting.
     pub snapshot_entries: u64,
-    /// The revision at which the replicas have different states and no majority agrees.
+    /// The revision at which the replicas have different states.
     pub diverged: Option<Revision>,
     /// The cluster's feature level, which is the version of the command set that all its replicas must support.
     pub feature_level: u32,
@@ -348,7 +348,7 @@ fn check_snapshots(facts: &ClusterFacts) -> CheckOutcome {
 fn check_divergence(facts: &ClusterFacts) -> CheckOutcome {
     let Some(revision) = facts.diverged else { return passed() };
     failed(
-        format!("the replicas have different states at revision {revision}, so writes are blocked"),
+        format!("the replicas have different states at revision {revision}, which can block writes"),
         "Start every replica: `sudo systemctl start remuda-server`. The one that differs stops once a majority agrees",
     )
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use remuda_registry::account::Role;
 use remuda_registry::limits::FEATURE_LEVEL_FIRST;
-use remuda_registry::{LogTime, ReplicaId, State};
+use remuda_registry::{LogTime, ReplicaId, Revision, State};
 use remuda_wire::raft::v1 as peer;
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +22,7 @@ use super::readiness::{self, ReadinessFacts};
 use crate::config::ServerConfig;
 use crate::metrics::Metrics;
 use crate::raft::Node;
-use crate::raft::members::{IN_STEP_ENTRIES, LogEnds, behind};
+use crate::raft::members::{IN_STEP_BYTES, IN_STEP_ENTRIES, LogEnds, behind};
 use crate::raft::types::Member;
 use crate::util::ticks;
 
@@ -185,7 +185,7 @@ impl HealthMonitor {
             members: facts.collect(),
             progress: leads.then(|| self.replication_progress(members, Instant::now())),
             snapshot_entries: self.snapshot_entries,
-            diverged,
+            diverged: diverged.or_else(|| find_different_states(members)),
             feature_level,
             waiting: leads.then(|| self.node.waiting()),
             odd_clocks: self.node.odd_clocks().map(|odd| (odd.replicas.into_iter().map(ReplicaId).collect(), odd.by)),
@@ -208,8 +208,10 @@ impl HealthMonitor {
             let in_step = status.is_some_and(|status| {
                 let contact = leader_contact_age(self.node.heard_ago(*id), status);
                 let lag = missing_entry_count(acknowledged.get(id).copied(), LogEnds { last: newest, ..log }, status);
+                let last_index = acknowledged.get(id).map_or(log.last, |index| status.last_log.max(*index));
                 contact.is_some_and(|age| age <= self.contact_lost_after)
                     && lag <= IN_STEP_ENTRIES
+                    && self.node.lag_bytes(last_index) <= IN_STEP_BYTES
                     && Duration::from_millis(status.stalled_ms) <= self.contact_lost_after
             });
 
@@ -222,6 +224,15 @@ impl HealthMonitor {
         }
         progress
     }
+}
+
+/// Returns a revision for which two members report different checksums of their states.
+fn find_different_states(members: &[MemberAnswer]) -> Option<Revision> {
+    let mut digests = BTreeMap::new();
+    let mut statuses =
+        members.iter().filter_map(|(_, _, status)| status.as_ref().ok()).filter(|status| status.applied > 0);
+    let differing = statuses.find(|status| *digests.entry(status.applied).or_insert(&status.digest) != &status.digest);
+    differing.map(|status| Revision(status.applied))
 }
 
 /// Returns the invites (accounts with which new hosts join) that have uses left and whose expiry is within the warning
@@ -285,6 +296,16 @@ impl MemberObservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn checksums_must_match_only_at_the_same_revision() {
+        let member = |(applied, digest): (u64, &'static str)| {
+            let status = peer::StatusResponse { applied, digest: digest.into(), ..Default::default() };
+            (ReplicaId(1), Member::default(), Ok(status))
+        };
+        assert_eq!(find_different_states(&[(7, "a"), (8, "b"), (7, "a")].map(member)), None);
+        assert_eq!(find_different_states(&[(7, "a"), (8, "b"), (7, "b")].map(member)), Some(Revision(7)));
+    }
 
     #[test]
     fn new_leader_trusts_member_reports_until_it_hears_from_them() {

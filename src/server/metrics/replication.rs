@@ -35,6 +35,7 @@ pub(super) struct ReplicationMetrics {
     last_log: Gauge,
     snapshot: Gauge,
     lag: Family<PeerLabel, Gauge>,
+    lag_bytes: Family<PeerLabel, Gauge>,
     contact_seconds: Gauge<f64, AtomicU64>,
     failed: Family<ReasonLabel, Counter>,
     disk_low: Gauge,
@@ -63,6 +64,12 @@ impl ReplicationMetrics {
             "replication_lag_entries",
             "Entries that a peer has not acknowledged yet; reported by the leader only",
             self.lag.clone(),
+        );
+        raft.register_with_unit(
+            "replication_lag",
+            "Approximate size of the retained entries that a peer has not acknowledged; reported by the leader only",
+            Unit::Bytes,
+            self.lag_bytes.clone(),
         );
 
         let contact = self.contact_seconds.clone();
@@ -93,6 +100,7 @@ impl ReplicationMetrics {
     /// reference manual.
     pub(super) fn create_empty_series(&self) {
         self.lag.get_or_create_owned(&PeerLabel::default());
+        self.lag_bytes.get_or_create_owned(&PeerLabel::default());
         self.failed.get_or_create_owned(&ReasonLabel::default());
     }
 
@@ -121,6 +129,12 @@ impl ReplicationMetrics {
         self.lag.clear();
         for (peer, lag) in node.lags() {
             self.lag.get_or_create_owned(&PeerLabel { peer: peer.to_string() }).set(saturating_i64(lag));
+        }
+
+        self.lag_bytes.clear();
+        for (peer, index) in node.acknowledged().1 {
+            let bytes = saturating_i64(node.lag_bytes(index));
+            self.lag_bytes.get_or_create_owned(&PeerLabel { peer: peer.to_string() }).set(bytes);
         }
     }
 }

@@ -3,8 +3,10 @@
 //!
 //! The leader accumulates log time: each tick adds the monotonic time since the previous tick, capped at half the
 //! leader lease. It adds nothing while the last quorum acknowledgement is older than that, while entries have waited
-//! for as long, while a majority cannot reach the leader, or while writes are rejected because the replicas have
-//! diverged. As a result, worker leases do not expire while they cannot be renewed, wall clocks do not matter, and log
+//! for as long, while no majority confirms that it can reach the leader, or while writes are rejected because the
+//! replicas have diverged.
+//!
+//! As a result, worker leases do not expire while they cannot be renewed, wall clocks do not matter, and log
 //! time never runs faster than real time. Followers use the log time of the last append message that they accepted.
 //!
 //! A new leader continues from the log time in the applied state, not from an earlier leader's messages, because a

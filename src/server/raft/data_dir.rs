@@ -7,6 +7,7 @@
 //!   <data>/replica/store      replica id, store id
 //!   <data>/replica/log/       the log's database and seal   } both record the same replica id and store id
 //!   <data>/replica/state/     the state's databases         }
+//!   <data>/replica/diverged   why the replica must not start, if its data was found to differ from the cluster's
 //!   <data>/replica.removed-N  the data of replica N after it was removed; deleted once this replica is a voter again
 //! ```
 //!
@@ -31,10 +32,13 @@ use rustix::io::Errno;
 use super::unfinished_dir::{DataSource, REPLICA_DIR, UnfinishedDir, finish_interrupted_recovery, remove_unfinished};
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::state::database::Database;
+use crate::raft::state::directory::write_atomically;
 use crate::raft::types::{ASSIGNED_FROM, Identity, ReplicaId, StoreId};
 
 /// The name prefix of the directories that hold the data of a removed member.
 const REMOVED_DIR_PREFIX: &str = "replica.removed-";
+/// The file that keeps a replica from starting once its data has been found to differ from the cluster's.
+const DIVERGED_FILE: &str = "diverged";
 
 /// An error from opening or creating a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -139,6 +143,11 @@ impl DataDir {
             }
             create(root, new_identity(configured))?;
         }
+
+        if let Ok(reason) = fs::read(replica_dir.join(DIVERGED_FILE)) {
+            return Err(DataDirError::Damaged(String::from_utf8_lossy(&reason).into_owned()));
+        }
+
         let identity = read_identity_file(&replica_dir.join("store"))?;
         let is_founder = (1..ASSIGNED_FROM).contains(&identity.replica);
         let data_dir = DataDir { identity, root: root.to_owned(), _lock: lock };
@@ -186,6 +195,13 @@ impl DataDir {
         self.identity = new_identity(configured);
         create(&self.root, self.identity)?;
         Ok(self)
+    }
+
+    /// Durably records why no replica may start with this data.
+    pub(super) fn mark_as_diverged(&self, reason: &str) {
+        if let Err(error) = write_atomically(&self.root.join(REPLICA_DIR).join(DIVERGED_FILE), reason.as_bytes()) {
+            tracing::error!(%error, "cannot record that this replica has diverged: do not start it with this data");
+        }
     }
 
     /// Returns `true` if this replica was removed from a cluster and has not become a voter again.

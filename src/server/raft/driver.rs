@@ -116,7 +116,9 @@ impl Driver {
                 self.node.clock().jump_forward(FAILPOINT_TIME_LEAP);
             }
             let diverged = self.node.read_blocking(|state| state.group().diverged.is_some());
-            let is_unreachable = self.node.inner.answers.is_leader_unreachable(elected.term, &self.membership);
+            let reachable_at =
+                self.node.inner.answers.reachable_at(self.node.replica_id().0, elected.term, &self.membership);
+            let is_unreachable = reachable_at.is_none_or(|at| at.elapsed() > self.node.clock().lease() / 2);
             let renewals_wait = self.entry_wait > self.node.clock().lease() / 2;
             self.node.clock().tick(elected.acked_at, diverged || is_unreachable || renewals_wait);
             self.propose_internal_commands(elected.term);
@@ -148,8 +150,13 @@ impl Driver {
         clock.set_commit_stall(extend_if(is_waiting && !is_sending, clock.commit_stall()));
     }
 
-    /// Stops the replica if openraft has failed. A requested shutdown does not count as a failure.
+    /// Stops the replica if its data is damaged or openraft has failed. A requested shutdown does not count as a
+    /// failure.
     fn stop_if_failed(&self) {
+        if let Some(damage) = self.node.shared().damage().or_else(|| self.node.log().damage()) {
+            return self.node.stop_as_damaged(&damage);
+        }
+
         let running = self.node.raft().metrics().borrow_watched().running_state.clone();
         if let Err(fatal) = running {
             if matches!(fatal, Fatal::Stopped) && self.node.is_asked_to_stop() {

@@ -5,8 +5,7 @@
 //!    `monitor` decides whether the leader is faulty. If so, the follower reports the leader as *lost* in its status.
 //! 2. The follower polls the other voters until a majority has lost the leader.
 //! 3. The voter with the longest log among them starts an election. It would lose if another follower received one more
-//!    entry meanwhile, so the followers briefly hold back the leader's entries. A leader that still works is first
-//!    asked to hand over.
+//!    entry meanwhile, so the followers briefly hold back the leader's entries.
 //!
 //! Step 2 takes the place of Raft's pre-vote, and the election is started like a leadership transfer, so voters grant
 //! it although the old leader's lease has not expired. A follower that is mistaken changes nothing in Raft. In
@@ -35,7 +34,6 @@ mod link;
 mod monitor;
 mod split_vote;
 
-use link::Report;
 pub(super) use link::{LeaderLink, OpenStream};
 use monitor::{Fault, LeaderMonitor};
 pub(super) use split_vote::yield_to_rival;
@@ -48,12 +46,9 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the remaining voters' statuses once a majority has responded. Without the wait, two replicas
 /// could each conclude that they have the longest log, and both start an election.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a faulty leader gets to transfer its leadership after a follower has requested that, as a multiple of the
-/// failover timeout. Leaders before release 0.3.0 ignore the request.
-const HANDOVER_TIMEOUTS: u32 = 2;
 
-/// Runs fast failover until the node stops. As a follower, this replica monitors the leader and helps to replace it if
-/// it fails. As the leader, it transfers leadership when a follower requests that.
+/// Monitors the leader while this replica is a follower, and helps to replace it if it fails. Runs until the node
+/// stops.
 pub(super) async fn run(node: Node) {
     let link = &node.inner.leader_link;
     let watching = async {
@@ -77,7 +72,6 @@ pub(super) async fn run(node: Node) {
         biased;
         _ = node.stopped() => {}
         () = watching => {}
-        () = hand_over_on_request(&node) => {}
     }
 }
 
@@ -117,19 +111,9 @@ async fn replace_faulty_leader(node: &Node, term: u64) {
         }
 
         let lost_at = Instant::now();
-        let mut handover_requested_at = None;
-        let mut holding_since = None;
         while let Some(fault) = link.read(LeaderMonitor::fault) {
-            if link.read(LeaderMonitor::needs_election) {
-                // The hold outlasts the report, but is limited, because it may itself keep the leader from committing.
-                let limit = *holding_since.get_or_insert_with(Instant::now) + link.timeout();
-                link.hold_entries(term, limit.min(Instant::now() + MAX_RETRY_INTERVAL * 2));
-            }
-
-            // A stalled leader sends entries until they are held back, so the others need time to report their final
-            // logs.
-            let are_reports_final =
-                fault != Fault::Stalled || holding_since.is_some_and(|since| since.elapsed() >= MAX_RETRY_INTERVAL);
+            // The hold outlasts the report, but is limited, because it may itself keep the leader from committing.
+            link.hold_entries(term, (lost_at + link.timeout()).min(Instant::now() + MAX_RETRY_INTERVAL * 2));
 
             let Some((vote, last_log)) = read_vote_and_log(node, term).await else { return };
             let lost_leader = peer::LostLeader {
@@ -137,39 +121,16 @@ async fn replace_faulty_leader(node: &Node, term: u64) {
                 last_log_term: last_log.as_ref().map_or(0, term_of),
                 last_log_index: last_log.map_or(0, |id| id.index),
             };
-            link.set_report(Some(Report { lost_leader, wants_leadership: handover_requested_at.is_some() }));
-            let successor = find_successor(node, vote, fault, lost_at).await;
+            link.set_report(Some(lost_leader));
+            let is_successor = find_successor(node, vote, fault, lost_at).await == Some(node.replica_id().0);
+
             // The poll has measured the network, which may show that the leader is no slower than the others.
-            if let (Some(successor), Some(fault)) = (successor, link.read(LeaderMonitor::fault)) {
-                let is_handover_pending = fault.leader_replicates() && {
-                    link.set_report(Some(Report { lost_leader, wants_leadership: true }));
-                    handover_requested_at.get_or_insert_with(Instant::now).elapsed()
-                        < link.timeout() * HANDOVER_TIMEOUTS
-                };
-                if successor == node.replica_id().0 && are_reports_final && !is_handover_pending {
-                    start_election(node, vote, fault).await;
-                }
+            if let Some(fault) = link.read(LeaderMonitor::fault).filter(|_| is_successor) {
+                start_election(node, vote, fault).await;
             }
             pause_before_retry(lost_at).await;
         }
         link.set_report(None);
-    }
-}
-
-/// Transfers this replica's leadership to each follower that asks for it.
-async fn hand_over_on_request(node: &Node) {
-    let mut requests = node.inner.answers.handover_requests();
-    while requests.changed().await.is_ok() {
-        let Some(request) = *requests.borrow_and_update() else { continue };
-        if node.election().is_none_or(|elected| elected.term != request.term) {
-            continue;
-        }
-        tracing::warn!(term = request.term, "a majority cannot reach this leader, or finds that it keeps pausing");
-        let deadline = Instant::now() + node.inner.leader_link.timeout() * HANDOVER_TIMEOUTS;
-        // A leader that cannot be reached does not hear from its successor either.
-        if let Err(error) = node.hand_over(request.follower, request.term, deadline).await {
-            tracing::info!(%error, "the handover was not confirmed");
-        }
     }
 }
 

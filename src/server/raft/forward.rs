@@ -13,10 +13,11 @@ use tonic::Status;
 
 use super::batch::wall_ms;
 use super::net::channel::{PeerClient, Purpose};
+use super::net::history::may_read_at;
 use super::node::Node;
 use super::propose::LeaderLocation;
 use super::read::ReadConfirmation;
-use super::types::Member;
+use super::types::{Member, log_id};
 use super::view::ReadError;
 use crate::raft_runtime::run_blocking;
 
@@ -48,7 +49,10 @@ impl Node {
             tokio::select! {
                 result = tokio::time::timeout_at(deadline.into(), call) => match result {
                     Ok(Ok(response)) => {
-                        let response = response.into_inner();
+                        let (headers, response, _) = response.into_parts();
+                        if !may_read_at(self, log_id(response.term, response.revision), &headers).await {
+                            return Err(no_leader());
+                        }
                         return Ok((Revision(response.revision), response.term));
                     }
                     // The leader may have crashed. The next round waits for its successor.
@@ -162,6 +166,10 @@ impl Node {
         let sent_at = Instant::now();
         let call = client.status(peer::StatusRequest { caller: Some(caller), lost_leader_term });
         let result = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
+        if result.as_ref().is_err_and(|status| status.code() == tonic::Code::FailedPrecondition) {
+            self.channels().disconnect(&self.peer_address(id)?.0);
+        }
+
         let status = result.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
         self.inner.wall_clocks.record_sample(id, status.wall_unix_ms, sent_at, Instant::now());
         // Update the clock comparison now, without waiting for the slowest member to respond.
@@ -202,12 +210,14 @@ impl Node {
     }
 
     pub(super) fn peer_client(&self, id: u64) -> Result<(PeerClient, peer::Caller), String> {
-        self.peer_client_for(id, Purpose::Node)
+        let (endpoint, caller) = self.peer_address(id)?;
+        Ok((self.inner.channels.client(&endpoint, Purpose::Node).map_err(|error| error.to_string())?, caller))
     }
 
-    pub(super) fn peer_client_for(&self, id: u64, purpose: Purpose) -> Result<(PeerClient, peer::Caller), String> {
+    /// Returns the endpoint of the member `id`, and the identities that a call to it must carry.
+    pub(super) fn peer_address(&self, id: u64) -> Result<(String, peer::Caller), String> {
         let member = self.inner.parties.member(id).ok_or_else(|| format!("replica {id} is not a member"))?;
-        let client = self.inner.channels.client(&member.peer, purpose).map_err(|error| error.to_string())?;
-        Ok((client, self.inner.parties.caller(id, Some(&member))))
+        let caller = self.inner.parties.caller(id, Some(&member));
+        Ok((member.peer, caller))
     }
 }

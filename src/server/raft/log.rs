@@ -39,13 +39,14 @@ pub(in crate::raft) mod tests;
 mod writer;
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use openraft::OptionalSend;
 use openraft::storage::{LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader as _};
 use parking_lot::{Mutex, RwLock};
 use remuda_registry::Frame;
 use rocksdb::{DB, properties};
@@ -104,7 +105,9 @@ pub struct LogStore {
 /// A lightweight handle for monitoring the log's writer. It does not keep the log open.
 #[derive(Clone)]
 pub struct LogHandle {
+    log: Weak<Inner>,
     db: Weak<DB>,
+    damage: Arc<OnceLock<String>>,
     tail: Arc<RwLock<Tail>>,
     queue: Arc<Queue>,
     metrics: LogMetrics,
@@ -118,6 +121,8 @@ struct Inner {
     vote: Mutex<Option<Vote>>,
     committed: Mutex<Option<LogId>>,
     committed_at_open: u64,
+    /// A description of the first damage that a read has found.
+    damage: Arc<OnceLock<String>>,
     identity: Identity,
     metrics: LogMetrics,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -168,6 +173,7 @@ impl LogStore {
             vote: Mutex::new(opened.vote),
             committed_at_open: opened.committed.map_or(0, |id| id.index),
             committed: Mutex::new(opened.committed),
+            damage: Arc::default(),
             identity: opened.identity,
             metrics,
             threads: Mutex::new(threads),
@@ -207,7 +213,9 @@ impl LogStore {
     /// Returns a handle for monitoring the log's writer.
     pub fn handle(&self) -> LogHandle {
         LogHandle {
+            log: Arc::downgrade(&self.inner),
             db: Arc::downgrade(&self.inner.db),
+            damage: Arc::clone(&self.inner.damage),
             tail: Arc::clone(&self.inner.tail),
             queue: Arc::clone(&self.inner.queue),
             metrics: self.inner.metrics.clone(),
@@ -243,6 +251,17 @@ impl LogHandle {
     /// Returns how long the writer has had pending requests without completing any, or `None` if none are pending.
     pub fn stalled_for(&self) -> Option<Duration> {
         self.queue.stalled_for()
+    }
+
+    /// Returns the entries in `range` that the log holds and can read.
+    pub(in crate::raft) async fn entries(&self, range: Range<u64>) -> Vec<Entry> {
+        let Some(inner) = self.log.upgrade() else { return Vec::new() };
+        LogReader { inner }.try_get_log_entries(range).await.unwrap_or_default()
+    }
+
+    /// Describes the first damage that a read has found, if any.
+    pub(in crate::raft) fn damage(&self) -> Option<String> {
+        self.damage.get().cloned()
     }
 
     /// Calls `read` with the record of how many bytes the log's entries take, and returns its result.

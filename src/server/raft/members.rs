@@ -30,6 +30,8 @@ pub use requests::MembershipError;
 /// The maximum number of log entries by which a member may lag and still count as up to date. It can catch up on this
 /// many almost immediately.
 pub const IN_STEP_ENTRIES: u64 = 1_000;
+/// The maximum size of the log entries by which a member may lag and still count as up to date.
+pub(crate) const IN_STEP_BYTES: u64 = 8 << 20;
 
 mod limits {
     use std::time::Duration;
@@ -49,7 +51,8 @@ pub struct Progress {
     pub answers: bool,
     /// The time since the member last responded.
     pub silent_for: Duration,
-    /// The number of the leader's log entries that the member lacks. See [`behind`].
+    /// The number of the leader's log entries that the member lacks, or `u64::MAX` if they are too large to be sent
+    /// quickly. See [`behind`].
     pub behind: u64,
     /// Whether the member was responsive and nearly up to date at the previous check.
     pub was_in_step: bool,

@@ -17,12 +17,14 @@ pub mod client;
 mod fragments;
 pub mod frame;
 pub mod heartbeat;
+pub(super) mod history;
 pub mod proposal_client;
 mod proposal_handler;
 pub mod proposal_response;
 pub mod service;
 pub mod snapshot;
 pub mod stream;
+mod window;
 
 // These are the released paths of the modules.
 pub use {proposal_client as proposals, proposal_response as answer};

@@ -185,8 +185,13 @@ impl Node {
     /// served in that case.
     pub async fn read_index(&self, deadline: Instant) -> Result<Revision, ReadError> {
         let reads = self.inner.reads.get().ok_or(ReadError::Stopping)?;
-        let (revision, _) = reads.confirm(deadline).await.map_err(|error| self.with_leader_hint(error))?;
+        let (revision, term) = reads.confirm(deadline).await.map_err(|error| self.with_leader_hint(error))?;
         self.wait_applied(revision, deadline).await?;
+
+        // The entry at `revision` belongs to `term`, so a replica that has not reached that term has another history.
+        if self.applied().borrow().term < term {
+            return Err(ReadError::NoLeader { hint: self.leader_hint() });
+        }
         Ok(revision)
     }
 
@@ -305,6 +310,11 @@ impl Node {
     pub fn lags(&self) -> Vec<(ReplicaId, u64)> {
         let (log, acknowledged) = self.acknowledged();
         acknowledged.into_iter().map(|(id, matched)| (id, log.last.saturating_sub(matched))).collect()
+    }
+
+    /// Returns approximately how many bytes of this replica's log a member lacks, if its own log ends at `last_index`.
+    pub(crate) fn lag_bytes(&self, last_index: u64) -> u64 {
+        self.log().with_sizes(|sizes| sizes.bytes_after(last_index))
     }
 
     /// Returns the index range of this replica's log, and the last index that each peer has acknowledged.

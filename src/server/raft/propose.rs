@@ -327,10 +327,17 @@ impl Node {
         }
 
         let purpose = if is_large { Purpose::Snapshot } else { Purpose::Node };
-        let (mut client, caller) = self.peer_client_for(id, purpose).map_err(not_reached)?;
+        let (endpoint, caller) = self.peer_address(id).map_err(not_reached)?;
+        let mut client =
+            self.channels().bulk_client(&endpoint, purpose).map_err(|error| not_reached(error.to_string()))?;
         let peer::Proposal { frame, timeout_ms, account, account_secret_sha256, .. } = proposal;
         let message = peer::ProposeRequest { caller: Some(caller), frame, timeout_ms, account, account_secret_sha256 };
-        let answered = client.propose(message).await.map_err(|status| classify_failure(&status, Some(leader)))?;
+        let answered = client.propose(message).await.map_err(|status| {
+            if status.code() == Code::FailedPrecondition {
+                self.channels().disconnect(&endpoint);
+            }
+            classify_failure(&status, Some(leader))
+        })?;
         Ok(answered.into_inner().answers)
     }
 }

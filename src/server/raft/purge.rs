@@ -13,14 +13,15 @@
 //! and never catch up. openraft can only retain a fixed number of entries, so it purges only when `trim` tells it to.
 //!
 //! # Invariants
-//! * Entries retained for a follower are released after `FOLLOWER_LOG_RETENTION`, or when disk space runs low
-//!   (`watchdog.rs`), because some followers never catch up.
+//! * Entries retained for a follower are released after `FOLLOWER_LOG_RETENTION`, when the log gets too large
+//!   (`trim.rs`) or when disk space runs low (`watchdog.rs`), because some followers never catch up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::types::ReplicaId;
 
@@ -34,6 +35,8 @@ pub struct PurgePolicy {
     /// The number of entries to retain even though a snapshot covers them.
     keep: u64,
     followers: Mutex<Followers>,
+    /// The followers whose append streams were last told to end.
+    too_slow: watch::Sender<BTreeSet<ReplicaId>>,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +71,7 @@ impl CatchingUpFollower {
 impl PurgePolicy {
     /// Creates a policy that always retains `keep` entries before the snapshot (`raft.log_keep_entries`).
     pub fn new(keep: u64) -> PurgePolicy {
-        PurgePolicy { keep, followers: Mutex::default() }
+        PurgePolicy { keep, followers: Mutex::default(), too_slow: watch::Sender::default() }
     }
 
     /// Records that `follower` is being sent a snapshot that covers the log up to the index `covered`.
@@ -107,13 +110,25 @@ impl PurgePolicy {
         self.followers.lock().catching_up.values().map(|catch_up| catch_up.covered).min().unwrap_or(u64::MAX)
     }
 
+    /// Ends the current append streams to `followers`, because openraft purges nothing while a stream is behind the
+    /// requested index. Those followers then get a snapshot.
+    pub(super) fn end_streams(&self, followers: BTreeSet<ReplicaId>) {
+        self.too_slow.send_replace(followers);
+    }
+
+    /// Waits until [`PurgePolicy::end_streams`] is next called for `follower`.
+    pub(super) async fn stream_must_end(&self, follower: ReplicaId) {
+        let mut too_slow = self.too_slow.subscribe();
+        while too_slow.changed().await.is_ok() && !too_slow.borrow_and_update().contains(&follower) {}
+    }
+
     /// Stops retaining entries for the followers that are currently catching up, to free disk space.
     pub fn forget_followers(&self) {
         let forgotten = std::mem::take(&mut self.followers.lock().catching_up);
         for catch_up in forgotten.values() {
             tracing::warn!(
                 follower = %catch_up.follower,
-                "too little disk space to keep the log for a follower that is catching up; it may need another snapshot"
+                "no room to keep the log for a follower that is catching up; it may need another snapshot"
             );
         }
     }

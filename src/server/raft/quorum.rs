@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use super::types::{ReplicaId, StoredMembership, TypeConfig};
 
@@ -27,25 +27,18 @@ pub struct Sent {
     pub at: Instant,
 }
 
-/// A follower's request to take over from the leader of `term`.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct HandoverRequest {
-    pub(super) follower: ReplicaId,
-    pub(super) term: u64,
-}
-
 /// Records the most recent request that each follower has acknowledged.
 #[derive(Debug, Default)]
 pub struct Answers {
     newest: Mutex<BTreeMap<ReplicaId, Sent>>,
-    /// The followers whose last response said that they cannot reach the leader, with that leader's term.
-    cannot_reach_leader: Mutex<BTreeMap<ReplicaId, u64>>,
+    /// The most recent request to which each follower responded that it can call the leader, unless it has since said
+    /// otherwise.
+    can_reach_leader: Mutex<BTreeMap<ReplicaId, Sent>>,
     /// Whether a follower has acknowledged part of a large transfer of log entries since the last call to
     /// [`Self::take_transfer_progress`].
     has_transfer_progress: AtomicBool,
     /// The last time at which a snapshot or a large transfer of entries was running.
     link_busy_at: Mutex<Option<Instant>>,
-    handover: watch::Sender<Option<HandoverRequest>>,
     /// Wakes the task that waits for the next response to be recorded.
     changed: Notify,
 }
@@ -57,11 +50,7 @@ impl Answers {
         if matches!(answer, Err(StreamAppendError::HigherVote(_))) {
             return;
         }
-        let mut newest = self.newest.lock();
-        let known = newest.entry(follower).or_insert(sent);
-        if (known.term, known.at) < (sent.term, sent.at) {
-            *known = sent;
-        }
+        keep_newest(&mut self.newest.lock(), follower, sent);
         self.changed.notify_one();
     }
 
@@ -82,20 +71,7 @@ impl Answers {
     /// Returns the latest time at which a quorum is known to have accepted `leader` as the leader of `term`, based on
     /// when the requests that they acknowledged were sent. Returns `None` if no quorum has responded yet.
     pub fn followed_at(&self, leader: ReplicaId, term: u64, membership: &StoredMembership) -> Option<Instant> {
-        let newest = self.newest.lock();
-        let now = Instant::now();
-        let answered = |id: &ReplicaId| match newest.get(id) {
-            _ if *id == leader => Some(now),
-            known => known.filter(|sent| sent.term == term).map(|sent| sent.at),
-        };
-        let by_majority = |voters: &BTreeSet<ReplicaId>| {
-            let mut times: Vec<Option<Instant>> = voters.iter().map(&answered).collect();
-            times.sort_unstable();
-            let others = times.len().checked_sub(times.len() / 2 + 1)?;
-            times[others]
-        };
-        // A joint membership needs a majority of both voter sets.
-        membership.get_joint_config().iter().map(by_majority).min().flatten()
+        quorum_time(&self.newest.lock(), leader, term, membership)
     }
 
     /// Records that a follower has received a part of a large entry or of a long run of entries.
@@ -120,32 +96,50 @@ impl Answers {
         self.link_busy_at.lock().is_some_and(|at| at.elapsed() < LINK_BUSY_TIME)
     }
 
-    /// Records whether `follower` says that its calls to the leader of `term` get no response.
-    pub(super) fn record_cannot_reach_leader(&self, follower: ReplicaId, term: u64, cannot_reach: bool) {
-        let mut followers = self.cannot_reach_leader.lock();
-        if cannot_reach {
-            followers.insert(follower, term);
+    /// Records whether `follower` said, in its response to the request `sent`, that it can call the leader.
+    pub(super) fn record_reachability(&self, follower: ReplicaId, sent: Sent, can_reach_leader: bool) {
+        let mut confirmations = self.can_reach_leader.lock();
+        if can_reach_leader {
+            keep_newest(&mut confirmations, follower, sent);
         } else {
-            followers.remove(&follower);
+            confirmations.remove(&follower);
         }
     }
 
-    /// Returns `true` if a majority of the voters says that it cannot reach the leader of `term`.
-    pub(super) fn is_leader_unreachable(&self, term: u64, membership: &StoredMembership) -> bool {
-        let followers = self.cannot_reach_leader.lock();
-        let count = membership.voter_ids().filter(|id| followers.get(id) == Some(&term)).count();
-        count > membership.voter_ids().count() / 2
+    /// Returns the latest time at which a quorum confirmed that it can call `leader`, which leads in `term`. A silent
+    /// follower confirms nothing.
+    pub(super) fn reachable_at(&self, leader: ReplicaId, term: u64, membership: &StoredMembership) -> Option<Instant> {
+        quorum_time(&self.can_reach_leader.lock(), leader, term, membership)
     }
+}
 
-    /// Passes a follower's request to take over leadership on to the subscribers of [`Answers::handover_requests`].
-    pub(super) fn request_handover(&self, request: HandoverRequest) {
-        self.handover.send_replace(Some(request));
+fn keep_newest(newest: &mut BTreeMap<ReplicaId, Sent>, follower: ReplicaId, sent: Sent) {
+    let known = newest.entry(follower).or_insert(sent);
+    if (known.term, known.at) < (sent.term, sent.at) {
+        *known = sent;
     }
+}
 
-    /// Subscribes to the requests in which followers ask this leader to transfer leadership to them.
-    pub(super) fn handover_requests(&self) -> watch::Receiver<Option<HandoverRequest>> {
-        self.handover.subscribe()
-    }
+/// Returns the latest time since which a quorum, counting `leader` itself, has a request of `term` in `newest`.
+fn quorum_time(
+    newest: &BTreeMap<ReplicaId, Sent>,
+    leader: ReplicaId,
+    term: u64,
+    membership: &StoredMembership,
+) -> Option<Instant> {
+    let now = Instant::now();
+    let answered = |id: &ReplicaId| match newest.get(id) {
+        _ if *id == leader => Some(now),
+        known => known.filter(|sent| sent.term == term).map(|sent| sent.at),
+    };
+    let by_majority = |voters: &BTreeSet<ReplicaId>| {
+        let mut times: Vec<Option<Instant>> = voters.iter().map(&answered).collect();
+        times.sort_unstable();
+        let others = times.len().checked_sub(times.len() / 2 + 1)?;
+        times[others]
+    };
+    // A joint membership needs a majority of both voter sets.
+    membership.get_joint_config().iter().map(by_majority).min().flatten()
 }
 
 #[cfg(test)]
@@ -184,15 +178,14 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_is_unreachable_only_while_a_majority_says_so() {
+    fn the_leader_is_reachable_only_while_a_majority_says_so() {
         let answers = Answers::default();
-        let is_unreachable = |term| answers.is_leader_unreachable(term, &members(&[&[1, 2, 3]]));
-        answers.record_cannot_reach_leader(2, 3, true);
-        assert!(!is_unreachable(3));
-        answers.record_cannot_reach_leader(3, 3, true);
-        assert!(is_unreachable(3) && !is_unreachable(4));
-        answers.record_cannot_reach_leader(2, 3, false);
-        assert!(!is_unreachable(3));
+        let sent = Sent { term: 3, at: Instant::now() };
+        let reachable_at = |term| answers.reachable_at(1, term, &members(&[&[1, 2, 3]]));
+        answers.record_reachability(2, sent, true);
+        assert_eq!([reachable_at(3), reachable_at(4)], [Some(sent.at), None]);
+        answers.record_reachability(2, sent, false);
+        assert_eq!(reachable_at(3), None, "the other follower is silent");
     }
 
     #[test]

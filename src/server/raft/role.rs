@@ -28,6 +28,7 @@ use super::introduction::{Answers, EarlyCallers, Introduction, ask_around};
 use super::log::{LogOptions, LogStore};
 use super::net::addresses::has_leader;
 use super::net::channel::Channels;
+use super::net::history::{describe_contradiction, is_term_forgotten};
 use super::settings::NodeSettings;
 use super::start::{Hooks, StartError};
 use super::state::Shared;
@@ -160,7 +161,7 @@ impl RoleResolver<'_> {
             data_dir = loop {
                 let decision = decide(&self.introduction(), stored_summary.as_ref(), &founders, &answers);
                 match self.delay_sole_founder(decision) {
-                    Decision::Continue => return Ok((opened, None)),
+                    Decision::Continue => return Ok((self.check_history(opened, &answers).await?, None)),
                     Decision::Join(id) if id == identity.replica => return Ok((opened, None)),
                     Decision::Initialize(id, members) if id == identity.replica => return Ok((opened, Some(members))),
                     Decision::Join(id) | Decision::Initialize(id, _) => {
@@ -186,11 +187,31 @@ impl RoleResolver<'_> {
                         self.set_introduction(Introduction { cluster, ..self.introduction() });
                         tokio::time::sleep(pause).await;
                         pause = MAX_RETRY_DELAY.min(pause * 2);
+
+                        // The wait may be due to a name that has resolved to another replica's address.
+                        answers.keys().for_each(|endpoint| self.channels.disconnect(endpoint));
                         answers = ask_around(&self.introduction(), self.endpoints(), self.channels).await;
                     }
                 }
             };
         }
+    }
+
+    /// Fails, and keeps later starts from succeeding, if the cluster has continued without this replica's latest term.
+    async fn check_history(&self, mut opened: OpenedDataDir, answers: &Answers) -> Result<OpenedDataDir, StartError> {
+        let Some(last) = opened.log.get_log_state().await.ok().and_then(|log| log.last_log_id) else {
+            return Ok(opened);
+        };
+        if !is_term_forgotten(&self.introduction(), last, answers, self.channels).await {
+            return Ok(opened);
+        }
+
+        let reason = describe_contradiction(&opened.folder, last.index);
+        blocking(move || {
+            opened.close().mark_as_diverged(&reason);
+            Err(DataDirError::Damaged(reason).into())
+        })
+        .await
     }
 
     /// Turns a decision to create a single-replica cluster into a decision to wait, until no other replica has called

@@ -34,7 +34,7 @@ use super::introduction::Introduction;
 use super::members::reconciler::{self, Reconciler};
 use super::net::addresses::{self, PeerAddresses};
 use super::net::caller::Parties;
-use super::net::channel::{Channels, MESSAGE_BYTES_MAX};
+use super::net::channel::{Channels, HTTP2_WINDOW_BYTES, MESSAGE_BYTES_MAX};
 use super::net::client::Network;
 use super::net::proposal_client::Proposals;
 use super::net::service::Service;
@@ -56,9 +56,6 @@ use crate::util::bounded_listener::{self, Port};
 
 /// The interval between keepalive pings on an idle peer connection. A connection that does not respond is closed.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// The HTTP/2 stream window in bytes, which limits the snapshot or log data in flight to one follower. It is small
-/// because this data can queue up in a router and delay heartbeats, by a tenth of a second at 10 Mbit/s.
-const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 
 /// The callbacks through which the node informs the rest of the server.
 #[derive(Clone)]
@@ -294,6 +291,7 @@ async fn build_node(
         answers: Arc::clone(&answers),
         rebuild: Arc::clone(&opened.shared.rebuild),
         purge: Arc::clone(&purge),
+        log: opened.log.handle(),
         stall,
         pending: metrics.pending.clone(),
         snapshot_failures: metrics.snapshot_failures.clone(),
@@ -374,8 +372,8 @@ async fn serve_connections<C: ByteStream + Connected + 'static>(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let server = tonic::transport::Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(8 << 20)
+        .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_WINDOW_BYTES * 2)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
         .add_service(service)

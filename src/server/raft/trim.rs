@@ -4,6 +4,9 @@
 //! lagging followers. The limit shrinks with the free disk space, so that the log does not use up the disk reserve, and
 //! gives way if something else does. Each check looks only at the current state, so a step that was not possible is
 //! simply tried again.
+//!
+//! A follower that is too slow for the limit gets a snapshot. While it receives one and catches up, the log may grow to
+//! twice the limit plus the size of the snapshot, so that a large state does not have to be sent over and over.
 
 use std::time::{Duration, Instant};
 
@@ -52,12 +55,35 @@ impl LogTrimmer {
                 let _ = self.node.raft().trigger().snapshot().await;
             }
 
+            self.give_up_on_slow_followers(requested_purge);
+
             // openraft remembers the request while it waits for a follower that is still reading those entries.
             let upto = self.purge_index();
             if upto > requested_purge {
                 requested_purge = upto;
                 let _ = self.node.raft().trigger().purge_log(upto).await;
             }
+        }
+    }
+
+    /// Stops waiting for the followers that keep the log from shrinking to its limit.
+    fn give_up_on_slow_followers(&self, requested_purge: u64) {
+        let policy = &self.node.inner.purge;
+        let limit = self.size_limit();
+        if self.log_bytes() <= limit {
+            return;
+        }
+
+        let snapshot_bytes =
+            self.node.shared().newest.lock().as_ref().map_or(0, |newest| newest.manifest().total_bytes());
+        if self.log_bytes() > limit.saturating_mul(2).saturating_add(snapshot_bytes) {
+            policy.forget_followers();
+        }
+
+        if self.purged() < requested_purge {
+            let (_, mut acknowledged) = self.node.acknowledged();
+            acknowledged.retain(|_, index| *index < requested_purge);
+            policy.end_streams(acknowledged.into_keys().map(|follower| follower.0).collect());
         }
     }
 

@@ -13,8 +13,8 @@ use remuda_registry::limits::DIGEST_MARKS_MAX;
 use remuda_registry::{Command, Request};
 use tokio::sync::mpsc;
 
+use crate::raft::Node;
 use crate::raft::state::shared::Mark;
-use crate::raft::{Node, StopReason};
 
 /// The timeout for one attempt to report this replica's state checksum through the Raft log.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +74,7 @@ async fn stop_diverged_replica(node: &Node, text: String) {
     );
     // The replica stops whether or not the transfer succeeds.
     node.step_down(LEADER_TRANSFER_TIMEOUT).await;
-    node.stop(StopReason::Diverged(text));
+    node.stop_as_diverged(&text);
 }
 
 async fn report_digest(node: Node, mark: Mark) {

@@ -28,11 +28,19 @@ pub(super) struct RecentDelays {
     /// The recent delays, oldest first. Their lengths decrease, because a delay is dropped once a later one is at least
     /// as long.
     delays: VecDeque<Delay>,
+    /// The last time at which the leader reported a large transfer.
+    link_busy_at: Option<Instant>,
 }
 
 impl RecentDelays {
     pub(super) fn new(grace_period: Duration) -> RecentDelays {
-        RecentDelays { grace_period, delays: VecDeque::new() }
+        RecentDelays { grace_period, delays: VecDeque::new(), link_busy_at: None }
+    }
+
+    /// Records that the leader's link is busy, which counts as a delay of one grace period. The leader announces every
+    /// large transfer, so one that is over says nothing about later delays.
+    pub(super) fn record_busy_link(&mut self, now: Instant) {
+        self.link_busy_at = Some(now);
     }
 
     /// Records a delay that has lasted until `now`.
@@ -55,7 +63,9 @@ impl RecentDelays {
         let margin = |delay: &Delay| {
             (delay.length * DELAY_FACTOR).min(delay.ended_at.saturating_duration_since(since) + self.grace_period)
         };
-        self.delays.iter().map(margin).max().unwrap_or_default()
+        let busy_at = self.link_busy_at.filter(|at| since < *at + self.grace_period);
+        let transfer = busy_at.map(|ended_at| Delay { ended_at, length: self.grace_period });
+        self.delays.iter().chain(&transfer).map(margin).max().unwrap_or_default()
     }
 
     /// Returns the length of the longest recorded delay that ended less than `grace_period` before `now`, or zero if

@@ -25,24 +25,15 @@ pub(in crate::raft) struct LinkState {
     monitor: LeaderMonitor,
     /// This follower's latest report that the leader is faulty. It is ignored once the leader has recovered or been
     /// replaced.
-    report: Option<Report>,
+    report: Option<peer::LostLeader>,
     /// The term of a faulty leader, and the time until which its entries are held back.
     held_entries: Option<(u64, Instant)>,
 }
 
-/// A follower's report of a faulty leader, which the other replicas read from its status.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Report {
-    /// The faulty leader's term and the end of this follower's log, from which the followers choose a successor.
-    pub(super) lost_leader: peer::LostLeader,
-    /// Whether the leader is asked to hand over to this follower.
-    pub(super) wants_leadership: bool,
-}
-
 impl LinkState {
-    fn current_report(&self, now: Instant) -> Option<Report> {
+    fn current_report(&self, now: Instant) -> Option<peer::LostLeader> {
         let term = self.monitor.monitored_term();
-        self.report.filter(|report| Some(report.lost_leader.term) == term && self.monitor.fault(now).is_some())
+        self.report.filter(|report| Some(report.term) == term && self.monitor.fault(now).is_some())
     }
 
     /// Returns the values whose changes wake subscribers: the monitored term, the leader's fault, whether the leader
@@ -103,7 +94,7 @@ impl LeaderLink {
     /// Records that the leader's network link is busy with a large transfer. The leader then gets more time before it
     /// is considered faulty, because another leader would be just as slow.
     pub(in crate::raft) fn record_busy_link(&self) {
-        self.record_latency(self.timeout / 2);
+        self.update(LeaderMonitor::record_busy_link);
     }
 
     /// Subscribes to changes in what is known about the leader's health. Only new observations send a notification, so
@@ -125,23 +116,16 @@ impl LeaderLink {
     /// Returns the report that tells the other followers that this one considers its leader faulty, or `None` if it
     /// does not.
     pub(in crate::raft) fn report(&self) -> Option<peer::LostLeader> {
-        self.state.borrow().current_report(Instant::now()).map(|report| report.lost_leader)
+        self.state.borrow().current_report(Instant::now())
     }
 
-    /// Returns a template for this follower's responses to append requests. Only two flags are set in it: whether the
-    /// leader fails to respond to this follower's calls, and whether this follower asks to become the leader.
-    pub(in crate::raft) fn feedback(&self) -> peer::AppendResponse {
-        let now = Instant::now();
-        let state = self.state.borrow();
-        peer::AppendResponse {
-            // This only pauses log time, which is harmless if it is wrong, so it needs no margin.
-            cannot_reach_leader: state.monitor.unreachable_for(now) >= self.timeout / 2,
-            wants_leadership: state.current_report(now).is_some_and(|report| report.wants_leadership),
-            ..Default::default()
-        }
+    /// Returns `true` if the leader fails to respond to this follower's calls. This only pauses log time, which is
+    /// harmless if it is wrong, so it needs no margin.
+    pub(in crate::raft) fn cannot_reach_leader(&self) -> bool {
+        self.unreachable_for() >= self.timeout / 2
     }
 
-    pub(super) fn set_report(&self, report: Option<Report>) {
+    pub(super) fn set_report(&self, report: Option<peer::LostLeader>) {
         self.state.send_if_modified(|state| {
             state.report = report;
             false

@@ -18,13 +18,9 @@ const FAILED_PROBE_THRESHOLD: u32 = 3;
 const PAUSE_THRESHOLD: usize = 3;
 /// The period over which long gaps between the leader's messages are counted, as a multiple of the failover timeout.
 const PAUSE_WINDOW_TIMEOUTS: u32 = 4;
-/// How long gaps between the leader's messages are tolerated after the previous leader was replaced for such gaps. If
-/// the new leader has them too, another election would not help.
-const PAUSE_HOLDOFF: Duration = Duration::from_secs(60);
-/// The period after a failover, as a multiple of the failover timeout, in which followers wait longer before replacing
-/// the new leader for the same fault as the previous one.
+/// How long a leader must work until its election counts as having helped, as a multiple of the failover timeout.
 const RECURRENCE_TIMEOUTS: u32 = 20;
-/// The largest factor by which the timeout for detecting a fault grows when successive leaders show that same fault.
+/// The largest factor by which the timeouts grow when elections do not help.
 const MAX_BACKOFF: u32 = 8;
 
 /// The way in which a leader has failed, as one follower sees it.
@@ -42,13 +38,6 @@ pub(super) enum Fault {
     Pausing,
 }
 
-impl Fault {
-    /// Returns `true` if the leader may still be extending the followers' logs.
-    pub(super) fn leader_replicates(self) -> bool {
-        matches!(self, Fault::Unreachable | Fault::Pausing)
-    }
-}
-
 /// Collects what a follower observes about its leader. Observations about an earlier term are ignored.
 #[derive(Debug)]
 pub(super) struct LeaderMonitor {
@@ -59,17 +48,14 @@ pub(super) struct LeaderMonitor {
     /// leader itself.
     leader: Option<LeaderObservations>,
     delays: RecentDelays,
-    /// The fault that ended the previous leader's term.
-    last_fault: Option<PastFault>,
+    last_replacement: Option<Replacement>,
 }
 
-/// The fault for which the previous leader was replaced. It is remembered to avoid repeated elections that do not help.
+/// The replacement of a leader that was still running. It is remembered to avoid repeated elections that do not help.
 #[derive(Debug, Clone, Copy)]
-struct PastFault {
-    fault: Fault,
-    replaced_at: Instant,
-    /// The factor by which the timeout for detecting this fault is extended. It doubles each time that the next leader
-    /// is replaced for the same fault.
+struct Replacement {
+    at: Instant,
+    /// The factor by which the timeouts are extended. It doubles each time that the next leader is soon replaced too.
     backoff: u32,
 }
 
@@ -91,8 +77,6 @@ struct LeaderObservations {
     /// The send time of the first probe since the leader's last response.
     probing_since: Option<Instant>,
     failed_probes: u32,
-    /// Whether another follower has found the leader faulty since its last response.
-    is_reported: bool,
 }
 
 impl LeaderObservations {
@@ -107,7 +91,6 @@ impl LeaderObservations {
             probe_due_at: None,
             probing_since: None,
             failed_probes: 0,
-            is_reported: false,
         }
     }
 
@@ -123,7 +106,13 @@ impl LeaderMonitor {
     /// out that they have no leader without waiting for an election timeout.
     pub(super) fn new(timeout: Duration, stored_term: u64, now: Instant) -> LeaderMonitor {
         let leader = (stored_term > 0).then(|| LeaderObservations::new(now));
-        LeaderMonitor { timeout, term: stored_term, leader, delays: RecentDelays::new(timeout / 2), last_fault: None }
+        LeaderMonitor {
+            timeout,
+            term: stored_term,
+            leader,
+            delays: RecentDelays::new(timeout / 2),
+            last_replacement: None,
+        }
     }
 
     /// Returns the term whose leader is being monitored, if there is one.
@@ -137,9 +126,9 @@ impl LeaderMonitor {
             return;
         }
 
-        if let Some(fault) = self.fault(now) {
-            let backoff = self.backoff(fault, now).map_or(1, |backoff| (backoff * 2).min(MAX_BACKOFF));
-            self.last_fault = Some(PastFault { fault, replaced_at: now, backoff });
+        if matches!(self.fault(now), Some(Fault::Stalled | Fault::Unreachable | Fault::Pausing)) {
+            let backoff = self.backoff(now).map_or(1, |backoff| (backoff * 2).min(MAX_BACKOFF));
+            self.last_replacement = Some(Replacement { at: now, backoff });
         }
         self.term = term;
         self.leader = None;
@@ -171,8 +160,6 @@ impl LeaderMonitor {
                 leader.pauses.pop_front();
             }
             leader.pauses.push_back((now, silence));
-            // The pause explains why a probe is unanswered, so the leader gets the full time to respond again.
-            leader.probing_since = leader.probing_since.map(|_| now);
         }
         leader.last_heard_at = now;
         // A new leader may have waited for its own disk before it could send anything to commit.
@@ -192,7 +179,6 @@ impl LeaderMonitor {
     pub(super) fn peer_lost_leader(&mut self, term: u64, now: Instant) {
         if let Some(leader) = self.leader_of(term) {
             leader.schedule_probe(now);
-            leader.is_reported = true;
         }
     }
 
@@ -215,7 +201,6 @@ impl LeaderMonitor {
     pub(super) fn response_received(&mut self, term: u64) {
         let Some(leader) = self.leader_of(term) else { return };
         leader.has_responded = true;
-        leader.is_reported = false;
         leader.probe_due_at = None;
         leader.probing_since = None;
         leader.failed_probes = 0;
@@ -225,6 +210,11 @@ impl LeaderMonitor {
     /// which the leader is considered faulty.
     pub(super) fn record_latency(&mut self, latency: Duration, now: Instant) {
         self.delays.record(latency, now);
+    }
+
+    /// Records that the leader's link is busy with a large transfer.
+    pub(super) fn record_busy_link(&mut self, now: Instant) {
+        self.delays.record_busy_link(now);
     }
 
     /// Returns `true` if this replica is itself too slow to be a good leader.
@@ -261,14 +251,6 @@ impl LeaderMonitor {
         }
     }
 
-    /// Returns `true` if the leader must be replaced by an election, because it has crashed or fallen silent and so
-    /// cannot transfer its leadership.
-    pub(super) fn needs_election(&self, now: Instant) -> bool {
-        // A leader that has fallen silent may count as unreachable first.
-        let is_quiet = self.leader.as_ref().is_some_and(|leader| now >= leader.last_heard_at + self.timeout / 2);
-        self.fault(now).is_some_and(|fault| !fault.leader_replicates() || (fault == Fault::Unreachable && is_quiet))
-    }
-
     /// Returns the next time at which the leader will count as faulty unless something is heard from it.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let leader = self.leader.as_ref()?;
@@ -294,17 +276,15 @@ impl LeaderMonitor {
         self.leader.as_mut().filter(|_| term == self.term)
     }
 
-    /// Returns the factor by which to extend the timeout for detecting `fault`, or `None` if the previous leader was
-    /// not recently replaced for that fault.
-    fn backoff(&self, fault: Fault, now: Instant) -> Option<u32> {
-        let last = self.last_fault.filter(|last| last.fault == fault)?;
-        (now < last.replaced_at + self.timeout * RECURRENCE_TIMEOUTS).then_some(last.backoff)
+    /// Returns the factor by which to extend the timeouts, or `None` if no running leader was recently replaced.
+    fn backoff(&self, now: Instant) -> Option<u32> {
+        let last = self.last_replacement?;
+        (now < last.at + self.timeout * RECURRENCE_TIMEOUTS).then_some(last.backoff)
     }
 
-    /// Returns the time at which the leader is considered to have `fault`, if the symptom began at `since` and
-    /// persists.
-    fn deadline(&self, fault: Fault, since: Instant, timeout: Duration, now: Instant) -> Instant {
-        since + timeout * self.backoff(fault, now).unwrap_or(1) + self.delays.margin(since)
+    /// Returns the time at which a symptom that began at `since` counts as a fault, if it persists.
+    fn deadline(&self, since: Instant, timeout: Duration, now: Instant) -> Instant {
+        since + timeout * self.backoff(now).unwrap_or(1) + self.delays.margin(since)
     }
 
     /// Returns the time at which the leader is considered faulty if it sends no further message. This timeout does not
@@ -314,28 +294,21 @@ impl LeaderMonitor {
     }
 
     fn probe_deadline(&self, leader: &LeaderObservations, now: Instant) -> Option<Instant> {
-        let since = leader.probing_since?;
-        // An idle follower probes only once another has given up. That one has already waited for the grace period.
-        let already_waited =
-            if leader.is_reported { self.delays.margin(since).min(self.timeout / 2) } else { Duration::ZERO };
-        Some(self.deadline(Fault::Unreachable, since, self.timeout / 2, now) - already_waited)
+        Some(self.deadline(leader.probing_since?, self.timeout / 2, now))
     }
 
     fn is_stalled(&self, leader: &LeaderObservations, now: Instant) -> bool {
         let since = leader.last_heard_at - leader.commit_stall;
-        // A leader that gets no responses sends few messages, so a stall continues unless a heartbeat ends it.
-        let until = leader.last_heard_at.max(now - self.timeout / 5);
-        !leader.commit_stall.is_zero() && until >= self.deadline(Fault::Stalled, since, self.timeout, now)
+        leader.last_heard_at >= self.deadline(since, self.timeout, now)
     }
 
     fn keeps_pausing(&self, leader: &LeaderObservations, now: Instant) -> bool {
-        let is_held_off = |last: PastFault| last.fault == Fault::Pausing && now < last.replaced_at + PAUSE_HOLDOFF;
+        let shortest_pause = self.timeout / 2 * self.backoff(now).unwrap_or(1);
         let is_long_and_recent = |(ended_at, length): &&(Instant, Duration)| {
             now < *ended_at + self.timeout * PAUSE_WINDOW_TIMEOUTS
-                && *length > self.timeout / 5 + self.delays.margin(*ended_at - *length)
+                && *length > shortest_pause.max(self.timeout / 5 + self.delays.margin(*ended_at - *length))
         };
-        !self.last_fault.is_some_and(is_held_off)
-            && leader.pauses.iter().filter(is_long_and_recent).count() >= PAUSE_THRESHOLD
+        leader.pauses.iter().filter(is_long_and_recent).count() >= PAUSE_THRESHOLD
     }
 }
 

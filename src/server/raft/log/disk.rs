@@ -89,6 +89,11 @@ impl LogStorage {
                 // No thread could be spawned, so sync on this one.
                 Err(_) => sync(&self.db)?,
             }
+
+            #[cfg(test)]
+            if crate::raft::simulation::is_running() {
+                join_sync_thread(self.syncing.take())?;
+            }
         }
 
         journal.write(number, batch.data())?;

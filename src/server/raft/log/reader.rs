@@ -22,6 +22,7 @@ use super::Inner;
 use super::chain::decode_group_row;
 use super::encoding::{entry_size, take_entry};
 use super::row;
+use crate::raft::state::database::storage;
 use crate::raft::types::{Entry, TypeConfig, Vote};
 use crate::raft_runtime::spawn_blocking;
 
@@ -62,7 +63,7 @@ impl LogReader {
                 tail.generation() == found.generation && tail.purged() == purged
             };
             if unchanged {
-                let mut entries = read?;
+                let mut entries = read.inspect_err(|error| self.record_if_damaged(error))?;
                 self.inner.metrics.cold_reads.inc_by(entries.len() as u64);
                 if entries.last().is_some_and(|entry| entry.log_id.index + 1 == found.cold.end) {
                     entries.append(&mut found.entries);
@@ -72,6 +73,13 @@ impl LogReader {
         }
 
         Err(io::Error::other(format!("entries {range:?}: the log changes faster than it can be read")))
+    }
+
+    fn record_if_damaged(&self, error: &io::Error) {
+        if error.kind() == io::ErrorKind::InvalidData {
+            let path = self.inner.db.path().display();
+            self.inner.damage.get_or_init(|| format!("the Raft log in {path} is damaged: {error}"));
+        }
     }
 }
 
@@ -107,7 +115,7 @@ fn read_stored_entries(db: &DB, range: Range<u64>, max_bytes: usize) -> Result<V
         rows.next();
     }
 
-    rows.status().map_err(io::Error::other)?;
+    rows.status().map_err(storage)?;
     Err(missing_entry_error(&range, &entries))
 }
 

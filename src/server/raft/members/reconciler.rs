@@ -14,7 +14,7 @@ use openraft::type_config::TypeConfigExt;
 use remuda_registry::{Command, Request};
 use remuda_wire::raft::v1 as peer;
 
-use super::{Change, LogEnds, Progress, behind, plan};
+use super::{Change, IN_STEP_BYTES, LogEnds, Progress, behind, plan};
 use crate::raft::introduction::ask;
 use crate::raft::node::Node;
 use crate::raft::types::{ASSIGNED_FROM, Member, ReplicaId, StoredMembership, TypeConfig};
@@ -170,10 +170,14 @@ impl Node {
         for (id, _, status) in self.cluster().await {
             let Some(member) = view.progress.get_mut(&id.0) else { continue };
             match status {
-                Ok(status) => member.behind = member.behind.min(behind(view.log, Some(status.last_log))),
+                Ok(status) => member.behind = member.behind.min(self.entries_behind(view.log, Some(status.last_log))),
                 Err(_) => member.answers = false,
             }
         }
+    }
+
+    fn entries_behind(&self, log: LogEnds, last_index: Option<u64>) -> u64 {
+        behind(log, last_index.filter(|index| self.lag_bytes(*index) <= IN_STEP_BYTES))
     }
 
     /// Returns the progress of each member, or `None` unless this replica is a leader with a quorum.
@@ -204,7 +208,7 @@ impl Node {
                 peer: self.parties().addresses().current(*id, member).peer,
                 answers: (is_me || answered.is_some()) && silent_for <= reachable_window,
                 silent_for,
-                behind: if is_me { 0 } else { behind(log, matched_index) },
+                behind: if is_me { 0 } else { self.entries_behind(log, matched_index) },
                 was_in_step: last.in_step.contains(id),
                 caught_up: is_me || last.last_log.is_some_and(|last_log| matched_index >= Some(last_log)),
             };

@@ -264,6 +264,12 @@ async fn identify_members(node: &Node, missed_rounds: &mut BTreeMap<ReplicaId, u
             continue;
         }
 
+        // Another replica has responded at the member's endpoint, perhaps because its name resolved to an old address.
+        let endpoint = addresses.current(*id, member).peer;
+        if answers.get(&endpoint).is_some_and(Result::is_ok) {
+            node.channels().disconnect(&endpoint);
+        }
+
         let rounds = missed_rounds.entry(*id).or_default();
         *rounds += 1;
         if *rounds == MISSED_ROUNDS_BEFORE_WARNING {

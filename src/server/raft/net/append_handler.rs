@@ -15,16 +15,17 @@ use remuda_registry::LogTime;
 use remuda_wire::raft::v1 as peer;
 use tokio::sync::mpsc;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use tonic::metadata::MetadataValue;
-use tonic::{Response, Status, Streaming};
+use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::caller::Parties;
 use super::fragments::{ACCEPTS_FRAGMENTS, Fragments};
 use super::frame;
+use super::history::OwnHistory;
 use super::service::decode_error;
 use crate::failpoint;
 use crate::raft::failover::{LeaderLink, OpenStream};
-use crate::raft::node::Node;
+use crate::raft::node::{Node, WeakNode};
 use crate::raft::types::{TypeConfig, term_of};
 use crate::raft::view::StopReason;
 
@@ -34,11 +35,11 @@ type AppendRequest = AppendEntriesRequest<TypeConfig>;
 /// shutdown wait, and is held until the stream ends.
 pub(super) fn serve(
     node: &Node,
-    messages: Streaming<peer::AppendRequest>,
+    request: Request<Streaming<peer::AppendRequest>>,
     call: TaskTrackerToken,
 ) -> Response<BoxStream<'static, Result<peer::AppendResponse, Status>>> {
     let (fragment_received, mut received_fragments) = mpsc::channel(1);
-    let incoming = AppendRequests::new(node, messages, fragment_received);
+    let incoming = AppendRequests::new(node, request, fragment_received);
     let accepted = Arc::clone(&incoming.received);
     let failed = Arc::clone(&incoming.failed);
     let clock = Arc::clone(node.clock_handle());
@@ -59,7 +60,8 @@ pub(super) fn serve(
             _ => Bytes::new(),
         };
         let body = frame::put_appended(&result.map_err(Into::into));
-        Ok(peer::AppendResponse { body, conflict_hint, ..leader_link.feedback() })
+        let cannot_reach_leader = leader_link.cannot_reach_leader();
+        Ok(peer::AppendResponse { body, conflict_hint, cannot_reach_leader, ..Default::default() })
     });
     let failure = stream::once(async move { failed.lock().take() }).filter_map(|failed| async { failed.map(Err) });
     let mut results = results.chain(failure).boxed();
@@ -97,6 +99,10 @@ struct AppendTiming {
 /// Validates and decodes the requests of one append stream. The stream ends at an invalid request, and also when the
 /// node stops, because the leader would otherwise keep it open.
 struct AppendRequests {
+    node: WeakNode,
+    /// The headers of the stream, until its first request has been checked.
+    headers: Option<MetadataMap>,
+    own_history: Option<OwnHistory>,
     parties: Arc<Parties>,
     stopped: BoxFuture<'static, StopReason>,
     messages: Streaming<peer::AppendRequest>,
@@ -114,12 +120,16 @@ struct AppendRequests {
 impl AppendRequests {
     fn new(
         node: &Node,
-        messages: Streaming<peer::AppendRequest>,
+        request: Request<Streaming<peer::AppendRequest>>,
         fragment_received: mpsc::Sender<()>,
     ) -> AppendRequests {
+        let (headers, _, messages) = request.into_parts();
         let parties = node.parties_handle();
         let stopped = node.stopped().boxed();
         AppendRequests {
+            node: node.downgrade(),
+            headers: Some(headers),
+            own_history: None,
             parties,
             stopped,
             messages,
@@ -176,16 +186,34 @@ impl AppendRequests {
         stream.message_received(Duration::from_millis(message.commit_stall_ms));
 
         let received_at = Instant::now();
+        let quorum_age = Duration::from_millis(message.quorum_age_ms);
+        self.check_history(&request, quorum_age).await?;
         if !request.entries.is_empty() {
             self.leader_link.wait_until_entries_pass(request.vote.leader_id.term).await;
         }
 
         self.received.lock().push_back(AppendTiming {
             at: Instant::now(),
-            quorum_age: Duration::from_millis(message.quorum_age_ms) + received_at.elapsed(),
+            quorum_age: quorum_age + received_at.elapsed(),
             term: request.vote.leader_id.term,
             log_time: LogTime(message.log_time_ms),
         });
         Ok(Some(request))
+    }
+
+    /// Fails, and stops the replica, if `request` contradicts this replica's log.
+    async fn check_history(&mut self, request: &AppendRequest, quorum_age: Duration) -> Result<(), Status> {
+        let node = self.node.upgrade().ok_or_else(|| Status::unavailable("the replica is stopping"))?;
+        if let Some(headers) = self.headers.take() {
+            self.own_history = OwnHistory::read(&node, request.vote, quorum_age < node.clock().lease()).await?;
+            if let Some((history, previous)) = self.own_history.zip(request.prev_log_id) {
+                history.check_start(&node, previous, &headers).await?;
+            }
+        }
+
+        match self.own_history {
+            Some(history) => history.check_append(&node, request).await,
+            None => Ok(()),
+        }
     }
 }

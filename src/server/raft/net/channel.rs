@@ -2,6 +2,7 @@
 //! reopened when it is lost.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -9,14 +10,18 @@ use remuda_transport::{Dialer, JointTasks};
 use remuda_wire::raft::v1::peer_service_client::PeerServiceClient;
 use tonic::transport::{Channel, Endpoint};
 
+use super::window::WindowedChannel;
+
 /// The generated gRPC client for the peer service, over a cached connection.
 pub type PeerClient = PeerServiceClient<Channel>;
+/// A client for large requests, which it sends no faster than the link carries them.
+pub(in crate::raft) type BulkClient = PeerServiceClient<WindowedChannel>;
 
 /// The maximum size of a peer message in bytes. The log limits a batch of entries to a few MiB, so this leaves ample
 /// room.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The HTTP/2 window per stream, in bytes. It is enough to saturate 10 Gbit/s at a round trip of 3 ms.
-const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
+pub(in crate::raft) const HTTP2_WINDOW_BYTES: u32 = 4 << 20;
 /// The timeout for connecting to a peer. It is short because a peer that does not respond to a SYN is down, and the
 /// next attempt follows soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -59,19 +64,33 @@ impl Channels {
     /// # Errors
     /// Fails if `endpoint` is not a valid address.
     pub fn client(&self, endpoint: &str, purpose: Purpose) -> Result<PeerClient, tonic::transport::Error> {
-        let mut open = self.open.lock();
-        let key = (endpoint.to_owned(), purpose);
-        let channel = match open.get(&key) {
-            Some(channel) => channel.clone(),
-            None => {
-                let channel = self.connect(endpoint, purpose)?;
-                open.insert(key, channel.clone());
-                channel
-            }
-        };
-        Ok(PeerClient::new(channel)
+        Ok(PeerClient::new(self.channel(endpoint, purpose)?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Like [`Channels::client`], but for calls that may send enough data to fill the link.
+    pub(in crate::raft) fn bulk_client(
+        &self,
+        endpoint: &str,
+        purpose: Purpose,
+    ) -> Result<BulkClient, tonic::transport::Error> {
+        Ok(BulkClient::new(WindowedChannel(self.channel(endpoint, purpose)?))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Makes later calls to `endpoint` resolve its name and connect again, because a connection has reached the wrong
+    /// replica. Calls that are in flight continue.
+    pub(in crate::raft) fn disconnect(&self, endpoint: &str) {
+        self.open.lock().retain(|(connected, _), _| connected != endpoint);
+    }
+
+    fn channel(&self, endpoint: &str, purpose: Purpose) -> Result<Channel, tonic::transport::Error> {
+        Ok(match self.open.lock().entry((endpoint.to_owned(), purpose)) {
+            Entry::Occupied(open) => open.get().clone(),
+            Entry::Vacant(missing) => missing.insert(self.connect(endpoint, purpose)?).clone(),
+        })
     }
 
     fn connect(&self, endpoint: &str, purpose: Purpose) -> Result<Channel, tonic::transport::Error> {

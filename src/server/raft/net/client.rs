@@ -2,9 +2,10 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{FutureExt as _, Stream, StreamExt, TryStreamExt as _};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -20,11 +21,13 @@ use remuda_wire::raft::v1 as peer;
 use tokio::sync::Notify;
 
 use super::caller::Parties;
-use super::channel::{Channels, PeerClient, Purpose};
+use super::channel::{BulkClient, Channels, PeerClient, Purpose};
 use super::heartbeat::HeartbeatStream;
+use super::history::add_fingerprint;
 use super::stream::{Follower, StallTimeout};
 use super::{frame, snapshot, stream};
 use crate::raft::clock::{Clock, TICK};
+use crate::raft::log::LogHandle;
 use crate::raft::log::encoding::DecodeError;
 use crate::raft::purge::PurgePolicy;
 use crate::raft::quorum::Answers;
@@ -53,6 +56,8 @@ pub struct Network {
     pub rebuild: Arc<Notify>,
     /// The policy that retains log entries for followers that are receiving a snapshot.
     pub purge: Arc<PurgePolicy>,
+    /// The log, from which the fingerprints of entries are read.
+    pub log: LogHandle,
     /// The timeout after which an unresponsive append stream is closed.
     pub stall: StallTimeout,
     /// The number of commands on the leader that are waiting for their results.
@@ -93,11 +98,25 @@ pub struct Peer {
 }
 
 impl Peer {
+    /// Returns the peer's current endpoint. The peer may have moved since the last call.
+    fn endpoint(&self) -> String {
+        self.network.parties.addresses().current(self.target, &self.member).peer
+    }
+
     fn client(&self) -> Result<PeerClient, Error> {
-        // The peer may have moved since the last call.
-        let endpoint = self.network.parties.addresses().current(self.target, &self.member).peer;
-        let client = self.network.channels.client(&endpoint, self.purpose);
+        let client = self.network.channels.client(&self.endpoint(), self.purpose);
         client.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
+    }
+
+    fn bulk_client(&self) -> Result<BulkClient, Error> {
+        let client = self.network.channels.bulk_client(&self.endpoint(), self.purpose);
+        client.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
+    }
+
+    fn disconnect_if_wrong_replica(&self, error: &Error) {
+        if stream::is_wrong_replica(error) {
+            self.network.channels.disconnect(&self.endpoint());
+        }
     }
 
     fn caller(&self) -> peer::Caller {
@@ -114,8 +133,16 @@ impl Peer {
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     ) -> Result<T, Error> {
         let response = with_timeout(option.hard_ttl() * CALL_TIMEOUT_FACTOR, call).await?;
-        response.map(tonic::Response::into_inner).map_err(|status| stream::refused(&status))
+        let response = response.map(tonic::Response::into_inner).map_err(|status| stream::refused(&status));
+        response.inspect_err(|error| self.disconnect_if_wrong_replica(error))
     }
+}
+
+/// Waits until `follower` is too far behind to continue from the log, and returns the error that ends its stream.
+async fn wait_until_too_slow(purge: Arc<PurgePolicy>, follower: ReplicaId) -> Error {
+    purge.stream_must_end(follower).await;
+    tracing::warn!(replica = follower, "a follower is too slow for the size of the log, so it gets a snapshot");
+    RPCError::Network(NetworkError::new(&AnyError::error("the follower is too far behind")))
 }
 
 async fn with_timeout<T>(timeout: Duration, call: impl Future<Output = T>) -> Result<T, Error> {
@@ -156,18 +183,41 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 let follower = self.follower();
                 // openraft sends no further heartbeat until this one has ended, and never cancels it.
                 let heartbeat = heartbeats.send(client, &follower, &self.network.clock, input);
-                let response = with_timeout(self.network.stall.after, heartbeat).await??;
+                let response = with_timeout(self.network.stall.after, heartbeat).await?;
+                let response = response.inspect_err(|error| self.disconnect_if_wrong_replica(error))?;
                 self.heartbeats = heartbeats;
                 return Ok(futures_util::stream::iter(response.map(|result| Ok(result.map_err(Into::into)))).boxed());
             }
 
-            let Network { clock, stall, pending, .. } = self.network.clone();
+            let Network { clock, log, stall, pending, .. } = self.network.clone();
             // The leader is busy only if more than one command is pending, because the one just committed is still
             // counted.
             let is_busy = move || pending.get() > 1;
-            let opening =
-                stream::replicate(self.client()?, self.caller(), self.follower(), clock, input, is_busy, stall);
-            Ok(opening.await?.boxed())
+            let mut client = self.bulk_client()?;
+            let start_call = |previous, messages| {
+                async move {
+                    let mut request = tonic::Request::new(messages);
+                    if let Some(previous) = previous {
+                        add_fingerprint(&log, previous, request.metadata_mut()).await;
+                    }
+                    client.append(request).await
+                }
+                .boxed()
+            };
+            let opening = stream::replicate(start_call, self.caller(), self.follower(), clock, input, is_busy, stall);
+
+            let purge = Arc::clone(&self.network.purge);
+            let mut too_slow = wait_until_too_slow(purge, self.target).fuse().boxed();
+            let mut responses = tokio::select! {
+                biased;
+                error = &mut too_slow => return Err(error),
+                responses = opening => responses?.boxed(),
+            };
+            let responses = futures_util::stream::poll_fn(move |context| match too_slow.poll_unpin(context) {
+                Poll::Ready(error) => Poll::Ready(Some(Err(error))),
+                Poll::Pending => responses.poll_next_unpin(context),
+            });
+            Ok(responses.inspect_err(move |error| self.disconnect_if_wrong_replica(error)).boxed())
         })
     }
 
@@ -198,9 +248,10 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let client = self.client().map_err(StreamingError::from)?;
+        let mut client = self.bulk_client().map_err(StreamingError::from)?;
         let transfer = self.network.purge.begin(self.target, snapshot.meta.last_log_id.map_or(0, |id| id.index));
-        let sending = snapshot::send(client, self.caller(), vote, snapshot.snapshot, &self.network.rebuild);
+        let start_call = |parts| async move { client.install_snapshot(parts).await }.boxed();
+        let sending = snapshot::send_with(start_call, self.caller(), vote, snapshot.snapshot, &self.network.rebuild);
         let report_busy_link = async {
             loop {
                 tokio::time::sleep(TICK).await;
@@ -222,6 +273,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             Err(error) => {
                 tracing::warn!(replica = self.target, %error, "cannot send a snapshot: trying again");
                 self.network.snapshot_failures.inc();
+                self.disconnect_if_wrong_replica(&error);
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
         }

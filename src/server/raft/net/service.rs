@@ -21,12 +21,13 @@ use remuda_wire::raft::v1::peer_service_server::PeerService;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Response, Status, Streaming};
 
+use super::history::{OwnHistory, add_fingerprint};
 use super::proposal_handler::{self, deadline_from_timeout};
 use super::{append_handler, frame, snapshot};
 use crate::raft::failover::yield_to_rival;
 use crate::raft::introduction::{EarlyCallers, Introduction};
 use crate::raft::node::{Node, NodeSlot};
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{TypeConfig, log_id};
 use crate::util::method::method;
 
 /// How long a vote request waits for a starting replica. This is the default minimum election timeout, after which the
@@ -119,7 +120,7 @@ impl PeerService for Service {
 
     method!(Service, append, AppendRequestStream, AppendResponseStream, |service, request| {
         let node = service.node()?;
-        Ok(append_handler::serve(&node, request.into_inner(), track_call(&node)?))
+        Ok(append_handler::serve(&node, request, track_call(&node)?))
     });
 
     method!(Service, vote, peer::VoteRequest, peer::VoteResponse, |service, request| {
@@ -160,14 +161,28 @@ impl PeerService for Service {
             // Tell a deposed leader about the higher vote before it sends the whole snapshot.
             return Ok(Response::new(peer::InstallSnapshotResponse { body: frame::put_lone_vote(&known) }));
         }
+
         let _receive_guard = node.shared().receiving.try_lock();
         let _receive_guard = _receive_guard.map_err(|_| Status::unavailable("another snapshot is being received"))?;
         tracing::info!(from, %vote, "receiving a snapshot");
-        let received = snapshot::receive(node.shared(), &head, &mut parts).await.inspect_err(|status| {
+        let mut leadership = node.leadership();
+        let received = tokio::select! {
+            received = snapshot::receive(node.shared(), &head, &mut parts) => received,
+            // A failed leader does not end its stream, and its successor may need this replica for a quorum.
+            _ = leadership.wait_for(|current| current.term > vote.leader_id.term) => {
+                Err(Status::unavailable("the sender is no longer the leader"))
+            }
+        };
+        let received = received.inspect_err(|status| {
             tracing::warn!(from, error = status.message(), "cannot receive a snapshot: the leader will try again");
             node.metrics().snapshot_failures.inc();
         })?;
+
         let meta = received.meta().clone();
+        if let Some((history, id)) = OwnHistory::read(&node, vote, false).await?.zip(meta.last_log_id) {
+            history.check_id(&node, id)?;
+        }
+
         let snapshot = openraft::alias::SnapshotOf::<TypeConfig, _> { meta, snapshot: received };
         let _call = track_call(&node)?;
         let installed = node.raft().install_full_snapshot(vote, snapshot).await;
@@ -203,7 +218,10 @@ impl PeerService for Service {
         let deadline = deadline_from_timeout(request.timeout_ms);
         let (revision, term) =
             node.confirm_as_leader(deadline).await.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(peer::ReadIndexResponse { revision: revision.0, term }))
+
+        let mut response = Response::new(peer::ReadIndexResponse { revision: revision.0, term });
+        add_fingerprint(node.log(), log_id(term, revision.0), response.metadata_mut()).await;
+        Ok(response)
     });
 
     method!(Service, relay, peer::RelayRequest, peer::RelayResponse, |service, request| {

@@ -8,8 +8,8 @@
 //!
 //! A snapshot is passed to openraft only after its files have been verified against the manifest, because a failed
 //! installation would stop the receiver. The receiver responds to a damaged snapshot with `DATA_LOSS`. The sender then
-//! verifies its own files, and builds and sends a new snapshot if they are damaged. Each chunk has a timeout, but the
-//! transfer as a whole does not.
+//! verifies its own files, and builds and sends a new snapshot if they are damaged. That build stops the sender if its
+//! database shares the damage. Each chunk has a timeout, but the transfer as a whole does not.
 //!
 //! # Invariants
 //! * An interrupted transfer leaves nothing behind, because its directory is deleted when the handle is dropped.
@@ -21,6 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use openraft::raft::SnapshotResponse;
 use remuda_wire::raft::v1 as peer;
@@ -47,6 +49,9 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of chunks that the sender reads ahead.
 const READ_AHEAD_CHUNKS: usize = 4;
 
+type Parts = ReceiverStream<peer::InstallSnapshotRequest>;
+type Call<'a> = BoxFuture<'a, Result<tonic::Response<peer::InstallSnapshotResponse>, Status>>;
+
 /// Why a snapshot could not be sent.
 enum SendError {
     /// The gRPC call failed.
@@ -61,7 +66,18 @@ enum SendError {
 /// # Errors
 /// Fails if the snapshot cannot be sent or the follower does not respond in time.
 pub async fn send(
-    client: PeerClient,
+    mut client: PeerClient,
+    caller: peer::Caller,
+    vote: Vote,
+    snapshot: SnapshotDir,
+    rebuild: &Notify,
+) -> Result<SnapshotResponse<TypeConfig>, RPCError<TypeConfig>> {
+    send_with(|parts| client.install_snapshot(parts).boxed(), caller, vote, snapshot, rebuild).await
+}
+
+/// Like [`send`], but for any kind of client. `start_call` makes the call that carries the parts.
+pub(super) async fn send_with<'a>(
+    start_call: impl FnOnce(Parts) -> Call<'a>,
     caller: peer::Caller,
     vote: Vote,
     snapshot: SnapshotDir,
@@ -72,7 +88,7 @@ pub async fn send(
         return Err(stream::refused(&Status::unavailable("the snapshot is damaged; a new one will be built")));
     }
 
-    let failed = match transfer_snapshot(client, caller, vote, snapshot.clone()).await {
+    let failed = match transfer_snapshot(start_call, caller, vote, snapshot.clone()).await {
         Ok(body) => return frame::take_installed(body).map_err(|error| RPCError::Network(NetworkError::new(&error))),
         Err(failed) => failed,
     };
@@ -102,8 +118,8 @@ async fn verify_local_snapshot(snapshot: SnapshotDir, rebuild: &Notify) {
     }
 }
 
-async fn transfer_snapshot(
-    mut client: PeerClient,
+async fn transfer_snapshot<'a>(
+    start_call: impl FnOnce(Parts) -> Call<'a>,
     caller: peer::Caller,
     vote: Vote,
     snapshot: SnapshotDir,
@@ -113,8 +129,7 @@ async fn transfer_snapshot(
 
     // The response arrives only after the last part, so send the parts while waiting for it. Once they are all sent,
     // the installation timeout applies.
-    let call = client.install_snapshot(ReceiverStream::new(queue));
-    tokio::pin!(call);
+    let mut call = start_call(ReceiverStream::new(queue));
     let response = tokio::select! {
         response = &mut call => response,
         fed = feeder => match fed.unwrap_or_else(|error| Err(SendError::Read(io::Error::other(error)))) {

@@ -15,9 +15,13 @@
 //! acknowledgement covers all earlier requests.
 
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt, TryStreamExt as _, stream};
 use openraft::AnyError;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
@@ -35,10 +39,11 @@ use super::frame;
 use crate::failpoint;
 use crate::raft::clock::Clock;
 use crate::raft::log::encoding::entry_size;
-use crate::raft::quorum::{Answers, HandoverRequest, Sent};
-use crate::raft::types::{ReplicaId, TypeConfig};
+use crate::raft::quorum::{Answers, Sent};
+use crate::raft::types::{LogId, ReplicaId, TypeConfig};
 
 type Error = RPCError<TypeConfig>;
+type Call = BoxFuture<'static, Result<tonic::Response<Streaming<peer::AppendResponse>>, Status>>;
 
 /// How long a commit index may be held back to go out with the next entries. This delays reads and watchers on
 /// followers, but is short compared with a commit.
@@ -49,6 +54,17 @@ const COMMIT_INDEX_DELAY: Duration = Duration::from_millis(2);
 const MAX_REQUEST_BYTES: usize = 32 << 10;
 /// How often a request that a failpoint delays checks whether it may be sent.
 const HELD_REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The messages of an append stream. With a bare `BoxStream`, the compiler cannot prove that the call is `Send`.
+pub(super) struct Messages(BoxStream<'static, peer::AppendRequest>);
+
+impl Stream for Messages {
+    type Item = peer::AppendRequest;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(context)
+    }
+}
 
 /// The timeout that closes an append stream when the follower stops acknowledging.
 #[derive(Debug, Clone)]
@@ -126,10 +142,7 @@ impl Follower {
         let hint = frame::take_conflict_hint(response.conflict_hint).map_err(undecodable)?;
 
         self.answers.record(self.id, sent, &result);
-        self.answers.record_cannot_reach_leader(self.id, sent.term, response.cannot_reach_leader);
-        if response.wants_leadership {
-            self.answers.request_handover(HandoverRequest { follower: self.id, term: sent.term });
-        }
+        self.answers.record_reachability(self.id, sent, !response.cannot_reach_leader);
 
         Ok(result.map_err(|error| match error {
             StreamAppendError::Conflict(log_id) => AppendError::Conflict { log_id, hint },
@@ -176,7 +189,7 @@ impl UnacknowledgedRequests {
 #[doc(hidden)]
 #[deprecated(note = "this drops the followers' conflict hints")]
 pub async fn append<S>(
-    client: PeerClient,
+    mut client: PeerClient,
     caller: peer::Caller,
     follower: Follower,
     clock: Arc<Clock>,
@@ -186,16 +199,18 @@ pub async fn append<S>(
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
-    let responses = replicate(client, caller, follower, clock, input, is_busy, stall).await?;
+    let start_call = |_, messages| async move { client.append(messages).await }.boxed();
+    let responses = replicate(start_call, caller, follower, clock, input, is_busy, stall).await?;
     Ok(responses.map_ok(|result| result.map_err(Into::into)))
 }
 
-/// Sends the requests from `input` over one stream and returns the stream of acknowledgements.
+/// Sends the requests from `input` over one stream and returns the stream of acknowledgements. `start_call`
+/// opens the stream, and is told which entry precedes the first request.
 ///
 /// # Errors
 /// Fails if the stream cannot be opened in time.
 pub(super) async fn replicate(
-    mut client: PeerClient,
+    start_call: impl FnOnce(Option<LogId>, Messages) -> Call + 'static,
     caller: peer::Caller,
     follower: Follower,
     clock: Arc<Clock>,
@@ -203,10 +218,14 @@ pub(super) async fn replicate(
     is_busy: impl Fn() -> bool + Send + 'static,
     stall: StallTimeout,
 ) -> Result<impl Stream<Item = Result<AppendResult<TypeConfig>, Error>> + Send + 'static, Error> {
+    // This also fuses the input, because openraft's stream panics if it is polled after its end.
+    let mut input = input.peekable();
+    let previous = Pin::new(&mut input).peek().await.and_then(|first| first.prev_log_id);
+
     let outstanding = UnacknowledgedRequests::new(follower);
     let sent = Arc::clone(&outstanding);
     let mut caller = Some(caller);
-    let requests = coalesce_commit_updates(wait_for_first_item(input).await, is_busy);
+    let requests = coalesce_commit_updates(input, is_busy);
     let messages = requests.flat_map(|request| stream::iter(split_request(request))).map(move |request| {
         let message = sent.follower.message(&clock, &request, caller.take());
         sent.send(request.vote.leader_id.term, message.body.len());
@@ -224,7 +243,7 @@ pub(super) async fn replicate(
         }
     });
 
-    let opened = tokio::time::timeout(stall.after, client.append(messages.flatten())).await;
+    let opened = tokio::time::timeout(stall.after, start_call(previous, Messages(messages.flatten().boxed()))).await;
     let response = opened.map_err(|_| stall.timeout_error())?.map_err(|status| refused(&status))?;
     // The receiver is gone if all requests have been sent already.
     let _ = headers_received.send(response.metadata().contains_key(ACCEPTS_FRAGMENTS));
@@ -239,14 +258,6 @@ pub(super) async fn replicate(
             Err(error) => Some((Err(error), None)),
         }
     }))
-}
-
-/// Waits for the first item of `input`, then returns an equivalent stream. The input is fused, because openraft's
-/// stream may end before its first request and panics if it is polled after its end.
-async fn wait_for_first_item<S: Stream + Unpin>(input: S) -> impl Stream<Item = S::Item> {
-    let mut input = input.fuse();
-    let first = input.next().await;
-    stream::iter(first).chain(input)
 }
 
 /// Filters a stream of append requests to save messages. A request that only updates the commit index is dropped if
@@ -342,6 +353,12 @@ pub fn refused(status: &Status) -> Error {
     }
 }
 
+/// Returns `true` if a call failed because the peer is not the replica that it was meant for.
+pub(super) fn is_wrong_replica(error: &Error) -> bool {
+    // openraft's errors keep only the text of their cause.
+    error.to_string().contains(&describe_status(&Status::failed_precondition("")))
+}
+
 fn describe_status(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
@@ -426,12 +443,5 @@ mod tests {
         };
         assert_eq!(sent(true, 3).await, [1, 4, 5].map(|commit| log_id(1, commit)));
         assert_eq!(sent(false, 5).await, [1, 2, 3, 4, 5].map(|commit| log_id(1, commit)));
-    }
-
-    #[tokio::test]
-    async fn empty_stream_is_not_polled_after_its_end() {
-        // Like openraft's stream, this one panics if it is polled after its end.
-        let ended = Box::pin(stream::unfold((), |()| async { None::<((), ())> }));
-        assert!(wait_for_first_item(ended).await.next().await.is_none());
     }
 }

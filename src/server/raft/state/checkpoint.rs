@@ -5,13 +5,15 @@
 //! for a backup keeps its temporary name.
 //!
 //! ```text
-//!   building-<n>/  ── checkpoint ── manifest ── sync ──rename──>  snap-<index>-<term>/
+//!   building-<n>/  ── checkpoint ── manifest ── verify ── sync ──rename──>  snap-<index>-<term>/
 //! ```
 //!
 //! # Invariants
 //! * After a crash at any point, the directory holds either the old snapshot or the complete new one. The old one can
 //!   be missing only if it was damaged.
 //! * A failed attempt leaves nothing behind.
+//! * A manifest describes only files whose rows have been verified. A checkpoint shares its files with the live
+//!   database, so damage in it stops the replica.
 
 use std::fs;
 use std::io;
@@ -21,7 +23,7 @@ use std::sync::Arc;
 use openraft::storage::RaftSnapshotBuilder;
 use rocksdb::checkpoint::Checkpoint;
 
-use super::database::storage;
+use super::database::{storage, verify_rows};
 use super::directory::{sync_files, sync_folder};
 use super::manifest::{Manifest, SnapshotDir, read_meta};
 use super::shared::Shared;
@@ -49,7 +51,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let building = shared.folder.building(shared.next_temp_dir_number());
         let work = move || build(&shared, &building).inspect_err(|_| remove_failed_attempt(&building));
         let built = spawn_blocking(work).await.map_err(io::Error::other)?;
-        let snapshot = built?;
+        let snapshot = built.inspect_err(|error| record_if_damaged(&self.shared, error))?;
         let meta = snapshot.meta().clone();
         Ok(openraft::alias::SnapshotOf::<TypeConfig, SnapshotDir> { meta, snapshot })
     }
@@ -75,17 +77,21 @@ fn remove_failed_attempt(building: &Path) {
 /// Returns any file system or RocksDB error.
 pub async fn take(shared: &Arc<Shared>) -> io::Result<SnapshotDir> {
     let _exclusive = shared.snapshots.lock().await;
-    let shared = Arc::clone(shared);
+    let state = Arc::clone(shared);
     let path = shared.folder.building(shared.next_temp_dir_number());
     let work = move || {
-        let written = write_checkpoint(&shared, &path);
+        let written = write_checkpoint(&state, &path);
         // Hashing the files takes a long time, so release the state to let the replica close its database meanwhile.
-        drop(shared);
+        drop(state);
         let described = written.and_then(|(meta, cluster)| Ok((build_manifest(&path, &meta, cluster)?, meta)));
         let (manifest, meta) = described.inspect_err(|_| remove_failed_attempt(&path))?;
         Ok(SnapshotDir::new(path, manifest, meta, true))
     };
-    spawn_blocking(work).await.map_err(io::Error::other)?
+    spawn_blocking(work).await.map_err(io::Error::other)?.inspect_err(|error| record_if_damaged(shared, error))
+}
+
+fn record_if_damaged(shared: &Shared, error: &io::Error) {
+    shared.open.read().database.record_if_damaged(error);
 }
 
 /// Writes a checkpoint of the current state to `path`. Returns the metadata read from that checkpoint, and the cluster
@@ -95,15 +101,26 @@ fn write_checkpoint(shared: &Shared, path: &Path) -> io::Result<(SnapshotMeta, S
         fs::remove_dir_all(path)?;
     }
     shared.write_rows()?;
+    let written = shared.written.lock().last;
     let database = Arc::clone(&shared.open.read().database);
     Checkpoint::new(database.db()).map_err(storage)?.create_checkpoint(path).map_err(storage)?;
     failpoint::hit("state.snapshot.after_checkpoint");
-    Ok((read_meta(path)?, shared.read(super::shared::cluster_of)))
+
+    // RocksDB takes some damage to its list of files for a torn write, and silently opens an older version.
+    let meta = read_meta(path)?;
+    if meta.last_log_id < written {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "its MANIFEST file lacks the latest writes"));
+    }
+    Ok((meta, shared.read(super::shared::cluster_of)))
 }
 
 fn build_manifest(path: &Path, meta: &SnapshotMeta, cluster: String) -> io::Result<Manifest> {
     let (revision, term) = meta.last_log_id.as_ref().map_or((0, 0), |id| (id.index, term_of(id)));
-    Manifest::describe(path, cluster, revision, term)
+    let manifest = Manifest::describe(path, cluster, revision, term)?;
+
+    // This finds damage from before the files were hashed, and the hashes reveal any later damage.
+    verify_rows(path)?;
+    Ok(manifest)
 }
 
 fn build(shared: &Shared, building: &Path) -> io::Result<SnapshotDir> {

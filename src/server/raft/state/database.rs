@@ -7,6 +7,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use remuda_registry::{Changes, LoadError, State, StateLoader};
@@ -48,6 +49,7 @@ pub struct Database {
     db: Option<DB>,
     path: PathBuf,
     retired: AtomicBool,
+    damage: OnceLock<String>,
 }
 
 impl Database {
@@ -64,14 +66,14 @@ impl Database {
         crate::raft::simulation::disk::adapt_state_options(&mut options);
         options.create_if_missing(create);
         let db = DB::open(&options, path).map_err(storage)?;
-        Ok(Self { db: Some(db), path: path.to_owned(), retired: AtomicBool::new(false) })
+        Ok(Self { db: Some(db), path: path.to_owned(), retired: AtomicBool::new(false), damage: OnceLock::new() })
     }
 
     /// Opens the database read-only, so that tests can make writes fail.
     #[cfg(test)]
     pub(super) fn open_read_only(path: &Path) -> io::Result<Self> {
         let db = DB::open_for_read_only(&options(), path, false).map_err(storage)?;
-        Ok(Self { db: Some(db), path: path.to_owned(), retired: AtomicBool::new(false) })
+        Ok(Self { db: Some(db), path: path.to_owned(), retired: AtomicBool::new(false), damage: OnceLock::new() })
     }
 
     /// Returns the underlying RocksDB handle.
@@ -136,7 +138,10 @@ impl Database {
             }
         }
         batch.put(APPLIED_KEY, record.encode());
-        self.db().write_opt(batch, &write_options_without_wal()).map_err(storage)
+
+        // A write also fails if a compaction has found damage.
+        let written = self.db().write_opt(batch, &write_options_without_wal());
+        written.map_err(storage).inspect_err(|error| self.record_if_damaged(error))
     }
 
     /// Loads the replicated state from the database, and verifies its checksum against the stored one.
@@ -144,32 +149,22 @@ impl Database {
     /// # Errors
     /// Returns `InvalidData` if a row cannot be decoded or the digest differs. The replica must not serve in that case.
     pub fn load(&self) -> io::Result<(State, AppliedRecord)> {
-        let record = self.applied()?;
-        let invalid = |error: LoadError| io::Error::new(io::ErrorKind::InvalidData, error.to_string());
+        load_state(self.db())
+    }
 
-        let mut loading = StateLoader::default();
-        let mut rows = self.db().raw_iterator_opt(full_scan_options());
-        rows.seek_to_first();
-        while let Some((key, value)) = rows.item() {
-            if key.first() != Some(&SERVER_TAG) {
-                loading.row(key, value).map_err(invalid)?;
-            }
-            rows.next();
+    /// Remembers `error` if it shows that the database's files are damaged or missing. The replica then stops.
+    pub(super) fn record_if_damaged(&self, error: &io::Error) {
+        // RocksDB reports a missing or unreadable file only in the message text.
+        let is_lost =
+            ["No such file or directory", "Input/output error"].iter().any(|text| error.to_string().contains(text));
+        if is_lost || error.kind() == io::ErrorKind::InvalidData {
+            self.damage.get_or_init(|| format!("the state database in {} is damaged: {error}", self.path.display()));
         }
-        // The iteration also ends on a read error, so check for one.
-        rows.status().map_err(storage)?;
-        let state = loading.done().map_err(invalid)?;
+    }
 
-        let digest = state.digest();
-        if record.last_applied.is_some() && digest != record.digest {
-            let text = format!(
-                "it is damaged: its rows have digest {digest}, not {} as at revision {}",
-                record.digest,
-                record.revision()
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-        }
-        Ok((state, record))
+    /// Describes the first damage that a read or write has found, if any.
+    pub(super) fn damage(&self) -> Option<String> {
+        self.damage.get().cloned()
     }
 
     /// Marks the database to be deleted as soon as its last handle is dropped.
@@ -191,6 +186,48 @@ impl Drop for Database {
             );
         }
     }
+}
+
+/// Loads the replicated state from `db`, and verifies its checksum against the stored one.
+pub(super) fn load_state(db: &DB) -> io::Result<(State, AppliedRecord)> {
+    let record = read_applied(db)?;
+    let invalid = |error: LoadError| io::Error::new(io::ErrorKind::InvalidData, error.to_string());
+
+    let mut loading = StateLoader::default();
+    for_each_row(db, |key, value| loading.row(key, value).map_err(invalid))?;
+    let state = loading.done().map_err(invalid)?;
+
+    let digest = state.digest();
+    if record.last_applied.is_some() && digest != record.digest {
+        let text = format!(
+            "it is damaged: its rows have digest {digest}, not {} as at revision {}",
+            record.digest,
+            record.revision()
+        );
+        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+    }
+    Ok((state, record))
+}
+
+/// Reads every row of the checkpoint at `path`, which makes RocksDB verify the checksums that it stored when it wrote
+/// them. Unlike loading the state, this needs almost no memory.
+pub(super) fn verify_rows(path: &Path) -> io::Result<()> {
+    for_each_row(&open_checkpoint(path)?, |_, _| Ok(()))
+}
+
+/// Calls `visit` with the key and value of each of the registry's rows.
+fn for_each_row(db: &DB, mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<()>) -> io::Result<()> {
+    let mut rows = db.raw_iterator_opt(full_scan_options());
+    rows.seek_to_first();
+    while let Some((key, value)) = rows.item() {
+        if key.first() != Some(&SERVER_TAG) {
+            visit(key, value)?;
+        }
+        rows.next();
+    }
+
+    // The iteration also ends on a read error, so check for one.
+    rows.status().map_err(storage)
 }
 
 /// Reads the record of the last applied log entry from `db`, or returns the default record if there is none.

@@ -24,7 +24,7 @@ use std::time::Instant;
 use remuda_registry::{Revision, State};
 
 use super::checkpoint::replace_newest;
-use super::database::Database;
+use super::database::{Database, load_state, open_checkpoint};
 use super::directory::{sync_files, sync_folder};
 use super::manifest::{MANIFEST, SnapshotDir, read_meta};
 use super::record::AppliedRecord;
@@ -63,13 +63,14 @@ impl Drop for InstallGuard<'_> {
 }
 
 /// Verifies a received snapshot before it is passed to openraft, because installing a damaged one would stop the
-/// replica.
+/// replica. The state is loaded too, since the sender may have computed the manifest from damaged files.
 ///
 /// # Errors
 /// Fails if the snapshot is damaged or belongs to another cluster. It is up to the sender to fix that.
 pub(crate) fn verify_received_snapshot(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {
     check_same_cluster(shared, snapshot)?;
-    snapshot.verify()
+    snapshot.verify()?;
+    load_state(&open_checkpoint(snapshot.path())?).map(drop)
 }
 
 fn check_same_cluster(shared: &Shared, snapshot: &SnapshotDir) -> io::Result<()> {

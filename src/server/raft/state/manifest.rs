@@ -190,12 +190,15 @@ impl SnapshotDir {
         &self.inner.meta
     }
 
-    /// Checks the files against the manifest, and the metadata stored in the snapshot's database against `meta`.
+    /// Checks the files against the manifest, the rows against their checksums, and the metadata
+    /// stored in the snapshot's database against `meta`.
     ///
     /// # Errors
     /// Fails if anything differs or cannot be read.
     pub fn verify(&self) -> io::Result<()> {
         self.manifest().verify(self.path())?;
+        database::verify_rows(self.path())?;
+
         let meta = read_meta(self.path())?;
         if meta == *self.meta() {
             return Ok(());

@@ -193,21 +193,23 @@ async fn send_request<T>(
 fn serve(database: &Database, queue: &mpsc::Receiver<RowRequest>) {
     let db = database.db();
     let mut held: HashMap<u64, Snapshot<'_>> = HashMap::new();
+    let record_damage = |error: &io::Error| database.record_if_damaged(error);
+
     // Errors from sending replies are ignored, because they only mean that the caller has stopped waiting.
     for request in queue {
         match request {
             RowRequest::Take(number, reply) => {
                 let snapshot = db.snapshot();
-                let _ = reply.send(revision_of(&snapshot));
+                let _ = reply.send(revision_of(&snapshot).inspect_err(record_damage));
                 held.insert(number, snapshot);
             }
             RowRequest::Get(number, keys, reply) => {
                 let get = |key| held.get(&number).map_or(Ok(None), |snapshot| snapshot.get(key).map_err(storage));
-                let _ = reply.send(keys.into_iter().map(get).collect());
+                let _ = reply.send(keys.into_iter().map(get).collect::<io::Result<_>>().inspect_err(record_damage));
             }
             RowRequest::Scan(number, range, reply) => {
                 let rows = held.get(&number).map_or_else(|| Ok(Vec::new()), |snapshot| scan(snapshot, range));
-                let _ = reply.send(rows);
+                let _ = reply.send(rows.inspect_err(record_damage));
             }
             RowRequest::Release(number) => drop(held.remove(&number)),
             RowRequest::Stop => return db.cancel_all_background_work(true),

@@ -70,7 +70,7 @@ mod limits {
 /// The progress of writes to the state database.
 pub(super) struct DatabaseProgress {
     /// The last entry whose rows have been written.
-    last: Option<LogId>,
+    pub(super) last: Option<LogId>,
     /// Whether a write has failed. No later batch may be written after that.
     failed: bool,
     /// An empty buffer to reuse for future changes.
@@ -166,6 +166,12 @@ impl Shared {
             term: record.last_applied.as_ref().map_or(0, crate::raft::types::term_of),
         };
         let newest = manifest::newest(&folder)?;
+        // A snapshot that is ahead of the state is about to be installed.
+        newest
+            .iter()
+            .filter(|newest| newest.meta().last_log_id > record.last_applied)
+            .try_for_each(SnapshotDir::verify)?;
+
         let metrics = RaftMetrics::default();
         newest.iter().for_each(|newest| metrics.newest_snapshot(newest));
         sink.jumped(applied.revision);
@@ -318,6 +324,11 @@ impl Shared {
     pub(super) fn unflushed_bytes(&self) -> u64 {
         let database = Arc::clone(&self.open.read().database);
         database.db().property_int_value(rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES).ok().flatten().unwrap_or(0)
+    }
+
+    /// Describes the damage that has been found in the state database, if any.
+    pub(in crate::raft) fn damage(&self) -> Option<String> {
+        self.open.read().database.damage()
     }
 
     /// Returns the last applied membership.

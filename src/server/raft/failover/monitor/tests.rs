@@ -134,14 +134,6 @@ fn a_leader_that_cannot_commit_is_faulty_although_its_heartbeats_arrive() {
 }
 
 #[test]
-fn a_reported_stall_continues_while_no_message_follows() {
-    let mut follower = Follower::new();
-    follower.heartbeats(10, 100);
-    follower.monitor.message_received(TERM, ms(400), follower.now);
-    assert_eq!([follower.wait(199), follower.wait(1)], [None, Some(Fault::Stalled)]);
-}
-
-#[test]
 fn a_new_leader_is_not_blamed_for_the_time_before_its_first_message() {
     assert_eq!(Follower::new().stall_until_faulty(2_000), 500);
 }
@@ -170,23 +162,17 @@ fn an_idle_follower_probes_when_another_has_lost_the_leader() {
 }
 
 #[test]
-fn one_short_pause_leaves_no_fault_behind() {
-    let mut follower = Follower::new();
-    follower.wait(100);
-    follower.monitor.probe_sent(TERM, follower.now);
-    assert_eq!(follower.heartbeats(1, 350), None, "the response to the probe may follow the heartbeat");
-}
-
-#[test]
-fn repeated_pauses_replace_one_leader_but_not_its_successor() {
+fn repeated_pauses_are_tolerated_once_an_election_has_not_helped() {
     let mut follower = Follower::new();
     assert_eq!(follower.heartbeats(2, 330), None);
     assert_eq!(follower.heartbeats(20, 100), None);
     assert_eq!(follower.heartbeats(2, 330), None, "the earlier pauses are too old");
     assert_eq!(follower.heartbeats(1, 330), Some(Fault::Pausing));
     follower.follow(TERM + 1);
-    assert_eq!(follower.heartbeats(180, 330), None);
-    assert_eq!(follower.heartbeats(3, 330), Some(Fault::Pausing), "a minute has passed");
+    assert_eq!(follower.heartbeats(3, 330), Some(Fault::Pausing));
+    follower.follow(TERM + 2);
+    assert_eq!(follower.heartbeats(30, 330), None);
+    assert_eq!(follower.heartbeats(3, 330), Some(Fault::Pausing), "ten seconds have passed");
 }
 
 #[test]
@@ -216,12 +202,6 @@ fn a_delay_that_is_over_adds_at_most_half_a_timeout() {
     let mut follower = recovered_follower();
     follower.monitor.probe_sent(TERM, follower.now);
     assert_eq!([follower.heartbeats(4, 100), follower.heartbeats(1, 100)], [None, Some(Fault::Unreachable)]);
-
-    // Two followers that probe one after the other do not both add it.
-    let mut follower = recovered_follower();
-    follower.monitor.peer_lost_leader(TERM, follower.now);
-    follower.monitor.probe_sent(TERM, follower.now);
-    assert_eq!([follower.heartbeats(2, 100), follower.heartbeats(1, 100)], [None, Some(Fault::Unreachable)]);
 
     let mut follower = recovered_follower();
     assert_eq!([follower.wait(749), follower.wait(1)], [None, Some(Fault::Silent)]);
