@@ -8,9 +8,10 @@
 //! |---|---|
 //! | `system` | Replaces the clocks and the random numbers of the C library |
 //! | `network` | Models TCP connections over links with bandwidth and queues |
-//! | `disk` | Delays the log's syncs and the state's blocking work |
+//! | `disk` | Delays the log's syncs and the state's blocking work, and loses unsynced writes |
 //! | `cluster` | Starts the replicas and advances time |
 //! | `faults` | Breaks and repairs single replicas |
+//! | `damage` | Flips bits in data directories, reverts and replaces them, and checks backups |
 //! | `clients` | Writes, reads and renews a lease, and checks the safety properties |
 //! | `scenarios` | Combines faults, and checks what they cost |
 //! | `runner` | Runs each seed in its own process |
@@ -21,6 +22,7 @@
 
 mod clients;
 mod cluster;
+mod damage;
 pub(crate) mod disk;
 mod faults;
 pub(super) mod network;

@@ -1,6 +1,6 @@
 //! Starts and stops simulated replicas, and advances time from one event to the next.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -45,6 +45,8 @@ struct Process {
     node: Arc<OnceLock<Node>>,
     /// The handles through which clients call this replica. They are set once it has finished starting.
     replica: Arc<OnceLock<Replica>>,
+    /// The error with which the process exits. It is set once the replica has stopped itself, or has failed to start.
+    error: Arc<OnceLock<String>>,
 }
 
 pub(super) struct Cluster {
@@ -54,12 +56,28 @@ pub(super) struct Cluster {
     pub(super) configure: fn(&mut NodeSettings),
     processes: BTreeMap<HostId, Process>,
     pub(super) clients: Clients,
+    /// The hosts whose replicas have a reason to stop themselves. It is a failure if any other one does.
+    pub(super) may_stop: BTreeSet<HostId>,
+    /// The errors of the replicas that have stopped themselves, and have not been started again.
+    pub(super) errors: BTreeMap<HostId, String>,
 }
 
 impl Cluster {
     pub(super) fn new(directory: &Path, founders: u64) -> Cluster {
         let directory = directory.to_owned();
-        Cluster { directory, founders, configure: |_| (), processes: BTreeMap::new(), clients: Clients::default() }
+        Cluster {
+            directory,
+            founders,
+            configure: |_| (),
+            processes: BTreeMap::new(),
+            clients: Clients::default(),
+            may_stop: BTreeSet::new(),
+            errors: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn data_dir(&self, host: HostId) -> PathBuf {
+        self.directory.join(host.to_string())
     }
 
     /// Starts the cluster's initial replicas and the clients, and returns the leader and its followers.
@@ -92,19 +110,22 @@ impl Cluster {
             is_paused: false,
             node: Arc::default(),
             replica: Arc::default(),
+            error: Arc::default(),
         };
 
         let history = Arc::clone(&self.clients.history);
         let hooks = Hooks { sink: Arc::clone(&history) as _, relay: history, progress: watch::Sender::default() };
-        process.runtime.spawn(run_replica(self.settings(host), hooks, process.node.clone(), process.replica.clone()));
+        let running = run_replica(self.settings(host), hooks, process.node.clone(), process.replica.clone());
+        let error = Arc::clone(&process.error);
+        process.runtime.spawn(async move { running.await.map_err(|message| error.set(message)) });
+        self.errors.remove(&host);
         self.processes.insert(host, process);
     }
 
     fn settings(&self, host: HostId) -> NodeSettings {
         let peers = (1..=self.founders).map(|id| (ReplicaId(id), endpoint_of(id))).collect();
         let id = (host <= self.founders).then_some(ReplicaId(host));
-        let data_dir = self.directory.join(host.to_string());
-        let mut settings = NodeSettings::new(data_dir, id, peers, ([127, 0, 0, 1], 0).into());
+        let mut settings = NodeSettings::new(self.data_dir(host), id, peers, ([127, 0, 0, 1], 0).into());
 
         settings.peer_advertise = endpoint_of(host);
         settings.entry_digests = true;
@@ -112,22 +133,32 @@ impl Cluster {
         settings
     }
 
+    /// Waits until Raft runs on `host`, or until its replica has failed to start.
     pub(super) fn wait_until_raft_runs(&mut self, host: HostId) {
-        self.run_until("Raft runs", WAIT_TIMEOUT, |cluster| cluster.processes[&host].node.get().is_some());
+        self.run_until("Raft runs", WAIT_TIMEOUT, |cluster| {
+            cluster.errors.contains_key(&host) || cluster.processes[&host].node.get().is_some()
+        });
     }
 
     /// Ends the process on `host` at once. Whatever it has not synced is lost.
     pub(super) fn kill(&mut self, host: HostId) {
         // Only the node gives access to the state database, which must be closed before the next start.
         self.wait_until_raft_runs(host);
-        let process = self.processes.remove(&host).unwrap();
-        let node = process.node.get().unwrap();
-        let state = Arc::clone(node.shared());
-        node.inner.slot.write().take();
+        self.remove_process(host);
+    }
+
+    fn remove_process(&mut self, host: HostId) {
+        let Some(process) = self.processes.remove(&host) else { return };
+        let state = process.node.get().map(|node| {
+            node.inner.slot.write().take();
+            Arc::clone(node.shared())
+        });
 
         system::on_host(host, process.clock_offset, || drop(process));
-        assert_eq!(Arc::strong_count(&state), 1, "the killed replica's state is still in use");
-        state.close();
+        if let Some(state) = state {
+            assert_eq!(Arc::strong_count(&state), 1, "the killed replica's state is still in use");
+            state.close();
+        }
     }
 
     pub(super) fn set_paused(&mut self, host: HostId, is_paused: bool) {
@@ -232,31 +263,45 @@ impl Cluster {
                 process.wakes_at = system::on_host(*host, process.clock_offset, run);
             }
         }
+
+        self.remove_exited_processes();
         system::advance_to(next_event.max(now()));
+    }
+
+    fn remove_exited_processes(&mut self) {
+        let errors = self.processes.iter().filter_map(|(host, process)| Some((*host, process.error.get()?.clone())));
+        for (host, error) in errors.collect::<Vec<_>>() {
+            assert!(self.may_stop.contains(&host), "the healthy replica on host {host} has stopped: {error}");
+            tracing::info!(host, error, "EXIT");
+            self.remove_process(host);
+            self.errors.insert(host, error);
+        }
     }
 }
 
-/// Runs a node with the tasks that compare checksums, renew leases and let them expire.
+/// Runs a node with the tasks that compare checksums, renew leases and let them expire. Returns the error with which
+/// the process would exit, unless the replica was removed from the cluster.
 async fn run_replica(
     settings: NodeSettings,
     hooks: Hooks,
     built: Arc<OnceLock<Node>>,
     serving: Arc<OnceLock<Replica>>,
-) {
+) -> Result<(), String> {
     let (marks, reached_marks) = mpsc::unbounded_channel();
     let on_built = move |node: &Node| {
         built.get_or_init(|| node.clone());
         tokio::spawn(digest::run(node.clone(), reached_marks));
         Ok(())
     };
-    let node = Node::start(settings, hooks, marks, on_built).await.unwrap();
+    let node = Node::start(settings, hooks, marks, on_built).await.map_err(|error| error.to_string())?;
 
     let renewals = Renewals::new(node.clone(), Arc::new(Metrics::new()), CancellationToken::new());
     tokio::spawn(Arc::clone(&renewals).run());
     tokio::spawn(coordinator::run(node.clone(), Arc::clone(&renewals), CancellationToken::new()));
     serving.get_or_init(|| Replica { node: node.clone(), renewals });
 
-    let reason = node.stopped().await;
-    let is_removed = matches!(&reason, StopReason::Removed(reason) if reason.contains("not a member"));
-    assert!(is_removed, "the replica has stopped: {reason:?}");
+    match node.stopped().await {
+        StopReason::Removed(reason) if reason.contains("not a member") => Ok(()),
+        reason => Err(format!("{reason:?}")),
+    }
 }

@@ -1,10 +1,14 @@
 //! Models how long a replica's disk takes. The data itself goes to real files once that time has passed, so a crash
-//! loses whatever was still waiting.
+//! loses whatever was still waiting. A power failure also loses what RocksDB has written to its log without a sync.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fs;
+use std::os::fd::RawFd;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::{HostId, ms, system};
@@ -20,6 +24,27 @@ pub(super) struct Disk {
 
 thread_local! {
     static DISKS: RefCell<BTreeMap<HostId, Disk>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+/// The length that each file had when it was last synced.
+static SYNCED_LENGTHS: Mutex<BTreeMap<PathBuf, u64>> = Mutex::new(BTreeMap::new());
+
+pub(super) fn record_sync(file: RawFd) {
+    let link = format!("/proc/self/fd/{file}");
+    SYNCED_LENGTHS.lock().insert(fs::read_link(&link).unwrap(), fs::metadata(&link).unwrap().len());
+}
+
+/// Truncates each of RocksDB's write-ahead logs in `directory` at a random point after its last sync.
+pub(super) fn lose_unsynced_writes(directory: &Path) {
+    let kept_percent = if rand::random() { 0 } else { rand::random_range(0..=100) };
+    let files = fs::read_dir(directory.canonicalize().unwrap()).unwrap().map(|entry| entry.unwrap().path());
+
+    for path in files.filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
+        let file = fs::File::options().write(true).open(&path).unwrap();
+        let length = file.metadata().unwrap().len();
+        let synced = SYNCED_LENGTHS.lock().get(&path).map_or(0, |synced| length.min(*synced));
+        file.set_len(synced + (length - synced) * kept_percent / 100).unwrap();
+    }
 }
 
 pub(super) fn configure(host: HostId, change: impl FnOnce(&mut Disk)) {

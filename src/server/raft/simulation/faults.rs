@@ -11,7 +11,7 @@ use super::{HostId, disk, ms};
 pub(super) enum Fault {
     /// The process dies, and the kernel closes its connections.
     Crash,
-    /// The host dies without closing its connections.
+    /// The host dies without closing its connections, and loses its unsynced writes.
     PowerLoss,
     /// The process stops running.
     Pause,
@@ -45,6 +45,7 @@ impl Cluster {
             Fault::PowerLoss => {
                 self.kill(host);
                 with_network(|network| network.discard_unsent(host));
+                disk::lose_unsynced_writes(&self.data_dir(host).join("replica/log/rows"));
             }
             // This write makes sure that there is a large packet to lose.
             Fault::WrongMtu if self.serving().contains(&host) => self.write(host, padding(2_000)),

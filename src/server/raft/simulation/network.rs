@@ -30,6 +30,7 @@ const SEGMENT_BYTES: usize = 8 << 10;
 const SMALL_PACKET_BYTES: usize = 1_400;
 /// Linux's shortest retransmission timeout.
 const RETRANSMISSION_TIMEOUT: Duration = ms(200);
+const LATENCY_BETWEEN_SITES: Duration = ms(10);
 
 /// One direction of a host's connection to the network.
 #[derive(Debug, Clone, Copy)]
@@ -73,6 +74,8 @@ pub(super) struct Interface {
     pub(super) downlink: Link,
     /// The time that packets from this host travel after they have left the queues.
     pub(super) latency: Duration,
+    /// The data center in which the host runs.
+    pub(super) site: usize,
     pub(super) drops_outgoing: bool,
     pub(super) drops_incoming: bool,
     pub(super) drops_large_packets: bool,
@@ -80,6 +83,8 @@ pub(super) struct Interface {
     pub(super) is_firewalled: bool,
     /// A host with which this one cannot exchange packets.
     pub(super) cut_off_from: Option<HostId>,
+    /// Another host to which this host's name resolves.
+    pub(super) resolves_to: Option<HostId>,
     pub(super) received_bytes: usize,
     listener: Option<mpsc::UnboundedSender<usize>>,
 }
@@ -178,6 +183,11 @@ impl Network {
         self.interfaces.entry(host).or_default()
     }
 
+    fn latency(&mut self, from: HostId, to: HostId) -> Duration {
+        let is_same_site = self.interface(from).site == self.interface(to).site;
+        self.interface(from).latency + if is_same_site { Duration::ZERO } else { LATENCY_BETWEEN_SITES }
+    }
+
     /// Returns `true` if a fault drops a packet of `bytes` on a connection that was opened to `server`.
     fn drops(&mut self, from: HostId, to: HostId, server: HostId, bytes: usize) -> bool {
         let blocks = |interface: &Interface, other| {
@@ -219,7 +229,7 @@ impl Network {
 
         let sent_at = self.interface(from).uplink.enqueue(bytes).max(self.interface(to).downlink.enqueue(bytes));
         // Tokio's timers have a resolution of a millisecond, so nothing happens in between.
-        let arrival = ms(sent_at.as_millis() as u64 + 1) + self.interface(from).latency;
+        let arrival = ms(sent_at.as_millis() as u64 + 1) + self.latency(from, to);
         let pipe = &mut self.pipes[index];
         pipe.must_send_end &= bytes > 0;
         pipe.in_flight.push_back((arrival, pipe.unsent.split_to(bytes).freeze()));
@@ -273,7 +283,7 @@ impl Network {
     fn handshake_time(&mut self, client: HostId, server: HostId) -> Option<Duration> {
         let mut one_way = |from, to| {
             let sent_at = self.interface(from).uplink.enqueue(0).max(self.interface(to).downlink.enqueue(0));
-            (!self.drops(from, to, server, 0)).then(|| sent_at - now() + ms(1) + self.interface(from).latency)
+            (!self.drops(from, to, server, 0)).then(|| sent_at - now() + ms(1) + self.latency(from, to))
         };
         Some(one_way(client, server)? + one_way(server, client)?)
     }
@@ -287,8 +297,9 @@ pub(super) fn endpoint_of(host: HostId) -> String {
 /// Returns a channel from the current host to `endpoint`.
 pub(in crate::raft) fn connect(endpoint: &Endpoint, timeout: Duration) -> Channel {
     let client = current_host();
-    let server = HostId::from(endpoint.uri().port_u16().unwrap());
+    let name = HostId::from(endpoint.uri().port_u16().unwrap());
     remuda_transport::connect_with(endpoint, move || async move {
+        let server = with_interface(name, |interface| interface.resolves_to).unwrap_or(name);
         let handshake = with_network(|network| network.handshake_time(client, server)).filter(|time| *time < timeout);
         tokio::time::sleep(handshake.unwrap_or(timeout)).await;
         handshake.ok_or(io::ErrorKind::TimedOut)?;
@@ -305,7 +316,7 @@ pub(in crate::raft) fn listen() -> impl Stream<Item = io::Result<Socket>> {
     UnboundedReceiverStream::new(accepted).map(|outgoing| Ok(Socket { outgoing }))
 }
 
-/// One end of a connection. Writes never wait, because HTTP/2's windows are smaller than the kernel's buffers.
+/// One end of a connection. Writes never wait, as if the kernel's buffers were larger than HTTP/2's windows.
 pub(in crate::raft) struct Socket {
     outgoing: usize,
 }

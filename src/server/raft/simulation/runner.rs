@@ -5,13 +5,14 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::{env, fmt, fs};
+use std::{env, fmt};
 
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tracing_subscriber::fmt::format::Writer;
 
 use super::cluster::{Cluster, WAIT_TIMEOUT};
+use super::damage::copy_directory;
 use super::network::with_network;
 use super::scenarios::{LONG_SCENARIOS, SCENARIOS};
 use super::system;
@@ -65,17 +66,6 @@ impl Runner {
 
 fn replica_count(seed: u64) -> u64 {
     if seed.is_multiple_of(2) { 3 } else { 5 }
-}
-
-fn copy_directory(from: &Path, to: &Path) {
-    fs::create_dir(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        if entry.file_type().unwrap().is_dir() {
-            copy_directory(&entry.path(), &to.join(entry.file_name()));
-        } else {
-            fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
-        }
-    }
 }
 
 /// Runs one simulation with the random seed `seed` on this thread, keeping the replicas' data in `directory`. Then

@@ -138,12 +138,20 @@ unsafe extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event, co
 
 #[unsafe(no_mangle)]
 extern "C" fn fsync(file: c_int) -> c_int {
-    // SAFETY: the call takes no pointers.
-    if SKIPS_SYNCS.load(Ordering::Relaxed) { 0 } else { unsafe { libc::syscall(libc::SYS_fsync, file) as c_int } }
+    sync_file(libc::SYS_fsync, file)
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn fdatasync(file: c_int) -> c_int {
-    // SAFETY: the call takes no pointers.
-    if SKIPS_SYNCS.load(Ordering::Relaxed) { 0 } else { unsafe { libc::syscall(libc::SYS_fdatasync, file) as c_int } }
+    sync_file(libc::SYS_fdatasync, file)
+}
+
+fn sync_file(system_call: libc::c_long, file: c_int) -> c_int {
+    if SKIPS_SYNCS.load(Ordering::Relaxed) {
+        super::disk::record_sync(file);
+        return 0;
+    }
+
+    // SAFETY: neither system call takes a pointer.
+    unsafe { libc::syscall(system_call, file) as c_int }
 }

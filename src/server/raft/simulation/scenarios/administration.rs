@@ -6,9 +6,10 @@ use std::time::Instant;
 use remuda_registry::ReplicaId;
 
 use super::{MAX_GAP, Observation, random_ms};
+use crate::raft::simulation::clients::padding;
 use crate::raft::simulation::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::raft::simulation::faults::Fault;
-use crate::raft::simulation::network::endpoint_of;
+use crate::raft::simulation::network::{Link, with_interface};
 use crate::raft::simulation::{HostId, disk, ms};
 
 /// Simulates a leadership transfer while the leader's disk is slow or a follower is faulty, and checks that the
@@ -47,9 +48,7 @@ pub(super) fn membership(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let newcomer = cluster.founders + 1;
     cluster.start_replica(newcomer);
-    let added =
-        cluster.call(leader, |replica| async move { replica.node.add_replicas(&[endpoint_of(newcomer)]).await });
-    added.unwrap();
+    cluster.add_replica(newcomer);
     cluster.converge(WAIT_TIMEOUT);
 
     let observation = Observation::begin(cluster);
@@ -78,6 +77,50 @@ pub(super) fn membership(cluster: &mut Cluster) {
     // With two voters left, the faulty leader is part of every majority.
     cluster.converge(WAIT_TIMEOUT);
     observation.expect_at_most(cluster, 3, if cluster.founders == 3 { WAIT_TIMEOUT } else { MAX_GAP });
+
+    cluster.run_until("checksums are compared among the current voters", ms(3_000), |cluster| {
+        cluster.inspect(leader, |node| node.read(|state| state.group().voters.clone()) == node.voters())
+    });
+}
+
+/// Checks that the leader does not tell a replica to discard its data while its removal could still be rolled back.
+pub(super) fn uncommitted_removal(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let removed = followers[0];
+    cluster.clients.unreachable.insert(removed);
+    cluster.serving().into_iter().for_each(|host| disk::configure(host, |disk| disk.sync_delay = ms(100)));
+
+    let removal = cluster.spawn(leader, |replica| async move {
+        replica.node.remove_replica(ReplicaId(removed), Instant::now() + WAIT_TIMEOUT).await
+    });
+    cluster.run_until("the leader has proposed the final membership", WAIT_TIMEOUT, |cluster| {
+        cluster.inspect(leader, |node| !node.voters().contains(&ReplicaId(removed)))
+    });
+
+    let caller = cluster.inspect(removed, |node| node.parties().caller(leader, None));
+    let is_member =
+        |cluster: &Cluster| cluster.inspect(leader, |node| node.membership_status_of(&caller).unwrap().is_member);
+    assert!(is_member(cluster), "the removal counts although no replica has stored it");
+
+    cluster.run_until("the removal is final", WAIT_TIMEOUT, |cluster| removal.is_finished() && !is_member(cluster));
+    cluster.kill(removed);
+}
+
+/// Checks that a new replica does not vote before it has caught up, which takes several seconds.
+pub(super) fn slow_newcomer(cluster: &mut Cluster) {
+    let (leader, _) = cluster.start();
+    let revision = cluster.commit(leader, padding(900_000)).revision;
+
+    let newcomer = cluster.founders + 1;
+    with_interface(newcomer, |interface| interface.downlink = Link::new(2, 70_000));
+    cluster.start_replica(newcomer);
+    cluster.add_replica(newcomer);
+
+    cluster.run_until("the newcomer votes", WAIT_TIMEOUT, |cluster| {
+        cluster.inspect(leader, |node| node.voters().len() as u64 > cluster.founders)
+    });
+    let last_log = cluster.inspect(newcomer, |node| node.status().own.last_log);
+    assert!(last_log >= revision.0, "a replica votes although its log ends at {last_log}, before {revision}");
 }
 
 /// Asks the leader to remove `host`, and returns `true` if it confirms the removal.

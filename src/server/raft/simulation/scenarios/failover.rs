@@ -210,3 +210,125 @@ pub(super) fn split_vote(cluster: &mut Cluster) {
     cluster.converge(WAIT_TIMEOUT);
     observation.expect_at_most(cluster, 3, WAIT_TIMEOUT);
 }
+
+/// Checks that a leader is replaced if it keeps pausing, but not for a single pause.
+pub(super) fn starved_leader(cluster: &mut Cluster) {
+    let (leader, _) = cluster.start();
+    let observation = Observation::begin(cluster);
+    cluster.inject(leader, Fault::Pause);
+    cluster.run_for(random_ms(250..340));
+    cluster.repair(leader, Fault::Pause);
+    cluster.run_for(ms(300));
+    observation.expect_at_most(cluster, 0, MAX_GAP);
+
+    for _ in 0..6 {
+        cluster.set_paused(leader, true);
+        cluster.run_for(ms(300));
+        cluster.set_paused(leader, false);
+        cluster.run_for(ms(30));
+    }
+    assert_ne!(cluster.roles().0, leader, "the starved leader was not replaced");
+    observation.expect_at_most(cluster, 1, MAX_GAP);
+}
+
+/// Checks that elections become rare if they do not help, because every link loses the large entries that are written.
+pub(super) fn every_leader_is_faulty(cluster: &mut Cluster) {
+    cluster.start();
+    let observation = Observation::begin(cluster);
+    for _ in 0..50 {
+        cluster.serving().into_iter().for_each(|host| cluster.inject(host, Fault::WrongMtu));
+        cluster.run_for(ms(200));
+    }
+    observation.expect_at_most(cluster, 11, WAIT_TIMEOUT);
+    cluster.serving().into_iter().for_each(|host| cluster.repair(host, Fault::WrongMtu));
+}
+
+/// Checks that one quick election replaces a leader that is writing constantly, although the followers notice its fault
+/// at different times, and only one of them has clients.
+pub(super) fn busy_leader_fails(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    followers.iter().for_each(|host| with_interface(*host, |interface| interface.latency = random_ms(0..15)));
+    cluster.clients.unreachable.extend(&followers[1..]);
+    let observation = Observation::begin(cluster);
+
+    let fault = [Fault::Crash, Fault::Deaf, Fault::Firewall, Fault::WrongMtu][rand::random_range(0..4)];
+    cluster.inject(leader, fault);
+    while cluster.term() == observation.term {
+        assert!(now() < observation.since + ms(1_200), "no election has started");
+        if fault != Fault::Crash {
+            cluster.write(leader, padding(0));
+        }
+        cluster.run_for(ms(10));
+    }
+
+    cluster.run_for(MAX_GAP);
+    observation.expect_at_most(cluster, 1, MAX_GAP);
+    cluster.repair(leader, fault);
+}
+
+/// Checks that the followers in two data centers agree on one candidate when the leader in a third one crashes.
+pub(super) fn three_sites(cluster: &mut Cluster) {
+    let (leader, mut followers) = cluster.start();
+    followers.sort_unstable();
+    for (position, host) in followers.into_iter().enumerate() {
+        // The best candidate is the last one to respond.
+        let latency = ms(if position == 0 { 2 } else { 0 });
+        with_interface(host, |interface| (interface.site, interface.latency) = (1 + position % 2, latency));
+    }
+
+    let observation = Observation::begin(cluster);
+    cluster.inject(leader, Fault::Crash);
+    cluster.run_for(ms(700));
+    observation.expect_at_most(cluster, 1, ms(600));
+}
+
+/// Checks that a follower whose disk hangs does not become the leader while the others can elect one without it.
+pub(super) fn stalled_candidate(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let best_candidate = *followers.iter().min().unwrap();
+    cluster.inject(best_candidate, Fault::BlockedState);
+    cluster.run_for(ms(2_000));
+
+    let observation = Observation::begin(cluster);
+    cluster.inject(leader, Fault::Crash);
+    cluster.run_for(MAX_GAP + ms(200));
+    observation.expect_at_most(cluster, 1, if cluster.founders == 3 { WAIT_TIMEOUT } else { MAX_GAP });
+    cluster.repair(best_candidate, Fault::BlockedState);
+}
+
+/// Checks that a new leader is not replaced because slow disks have delayed its first commit.
+pub(super) fn slow_election(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let observation = Observation::begin(cluster);
+    followers.iter().for_each(|host| disk::configure(*host, |disk| disk.sync_delay = random_ms(0..450)));
+
+    cluster.inject(leader, Fault::Crash);
+    cluster.run_for(ms(3_000));
+    observation.expect_at_most(cluster, 1, WAIT_TIMEOUT);
+}
+
+/// Checks that no lease expires while a firewall blocks the leader, and too few followers are left to replace it.
+pub(super) fn irreplaceable_leader(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let minority = &followers[..followers.len() / 2];
+    let fault = [Fault::Crash, Fault::Isolated, Fault::Firewall][rand::random_range(0..3)];
+    minority.iter().for_each(|host| cluster.inject(*host, fault));
+    cluster.run_for(random_ms(0..1_000));
+
+    cluster.inject(leader, Fault::Firewall);
+    cluster.run_for(ms(12_000));
+    cluster.repair(leader, Fault::Firewall);
+    minority.iter().for_each(|host| cluster.repair(*host, fault));
+}
+
+/// Checks that a large write that has ended does not delay the replacement of a frozen leader.
+pub(super) fn frozen_after_large_write(cluster: &mut Cluster) {
+    let (leader, _) = cluster.start();
+    cluster.commit(leader, padding(500_000));
+    cluster.run_for(random_ms(800..1_500));
+
+    let term = cluster.term();
+    cluster.inject(leader, Fault::Pause);
+    cluster.run_until("an election starts", ms(600), |cluster| cluster.term() > term);
+    cluster.repair(leader, Fault::Pause);
+}

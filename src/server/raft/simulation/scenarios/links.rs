@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver as _;
 use remuda_registry::{Frame, Request};
 
-use super::{MAX_GAP, Observation};
-use crate::raft::simulation::clients::{padding, registration};
+use super::{MAX_GAP, Observation, grow_state_and_purge, start_snapshot_transfer};
+use crate::raft::simulation::clients::padding;
 use crate::raft::simulation::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::raft::simulation::faults::Fault;
 use crate::raft::simulation::network::{Link, with_interface, with_network};
@@ -88,18 +87,82 @@ pub(super) fn snapshot(cluster: &mut Cluster) {
     let observation = Observation::begin(cluster);
 
     minority.iter().for_each(|host| cluster.inject(*host, Fault::Crash));
-    cluster.commit(leader, registration("large", rand::random_range(100..300), 10)).result.unwrap();
-    cluster.call(leader, |replica| async move { replica.node.raft().trigger().snapshot().await }).unwrap();
-    cluster.run_until("the log is purged", WAIT_TIMEOUT, |cluster| {
-        cluster.inspect(leader, |node| node.raft().metrics().borrow_watched().purged.is_some())
-    });
-
-    let bytes = cluster.inspect(leader, |node| node.metrics().snapshot_bytes.get()) as usize;
+    let bytes = grow_state_and_purge(cluster, leader, rand::random_range(1_000..3_000));
     assert!(bytes > 1_000_000, "the snapshot is too small to fill a queue");
     set_uplinks(cluster, narrow_link(10));
     minority.iter().for_each(|host| cluster.repair(*host, Fault::Crash));
     expect_little_traffic(minority[0], bytes, || cluster.converge(WAIT_TIMEOUT));
     observation.expect_at_most(cluster, 0, MAX_GAP);
+}
+
+/// Checks that a follower with a long round trip receives entries or a snapshot at 15 MB/s or more, once the window has
+/// had time to grow.
+pub(super) fn distant_follower(cluster: &mut Cluster) {
+    cluster.configure = |settings| settings.log_keep = 0;
+    let (leader, followers) = cluster.start();
+    let follower = followers[0];
+    followers[..followers.len() / 2].iter().for_each(|host| cluster.kill(*host));
+    if rand::random() {
+        grow_state_and_purge(cluster, leader, 9_000);
+    } else {
+        append_entries(cluster, leader, 90, 100_000);
+    }
+
+    let round_trip = ms(if rand::random() { 20 } else { 80 });
+    with_interface(follower, |interface| (interface.latency, interface.received_bytes) = (round_trip, 0));
+    cluster.start_replica(follower);
+    let [started_at, ended_at] = [4_000_000, 8_500_000].map(|bytes| {
+        let has_arrived = |_: &Cluster| with_interface(follower, |interface| interface.received_bytes >= bytes);
+        cluster.run_until("the data arrives", WAIT_TIMEOUT, has_arrived);
+        now()
+    });
+
+    let rate = 4.5 / (ended_at - started_at).as_secs_f64();
+    tracing::info!(?round_trip, rate, "MEASURED");
+    assert!(rate >= 15.0, "a round trip of {round_trip:?} allows only {rate:.1} MB/s");
+}
+
+/// Checks that a failed leader's unfinished snapshot does not delay the one from its successor, which needs the same
+/// follower for a quorum.
+pub(super) fn leader_fails_during_snapshot(cluster: &mut Cluster) {
+    cluster.configure = |settings| settings.log_keep = 0;
+    let (leader, followers) = cluster.start();
+    followers[..followers.len() / 2].iter().for_each(|host| cluster.kill(*host));
+    grow_state_and_purge(cluster, leader, 500);
+    with_interface(followers[0], |interface| interface.downlink = Link::new(10, 70_000));
+    start_snapshot_transfer(cluster, followers[0]);
+
+    let observation = Observation::begin(cluster);
+    let fault = [Fault::Pause, Fault::PowerLoss, Fault::Isolated][rand::random_range(0..3)];
+    cluster.inject(leader, fault);
+    with_interface(followers[0], |interface| interface.downlink = Link::default());
+    cluster.run_for(MAX_GAP * 2 + ms(200));
+    observation.expect_at_most(cluster, 1, MAX_GAP * 2);
+    cluster.repair(leader, fault);
+}
+
+/// Checks that the replicas reach each other again after the name of one of them has resolved to another one for a
+/// while, as it can when pods are replaced.
+pub(super) fn outdated_address(cluster: &mut Cluster) {
+    let (_, followers) = cluster.start();
+    cluster.kill(followers[0]);
+    with_interface(followers[0], |interface| interface.resolves_to = Some(followers[1]));
+    if rand::random() {
+        cluster.serving().into_iter().for_each(|host| drop(reachable_members(cluster, host)));
+    }
+    cluster.run_for(ms(500));
+
+    with_interface(followers[0], |interface| interface.resolves_to = None);
+    cluster.start_replica(followers[0]);
+    cluster.converge(ms(3_000));
+    for host in cluster.serving() {
+        assert_eq!(reachable_members(cluster, host), cluster.serving(), "as seen from host {host}");
+    }
+}
+
+fn reachable_members(cluster: &mut Cluster, host: HostId) -> Vec<HostId> {
+    let members = cluster.call(host, |replica| async move { replica.node.cluster().await });
+    members.into_iter().filter(|(.., status)| status.is_ok()).map(|(id, ..)| id.0).collect()
 }
 
 /// Checks that failover is fast when the new leader must first bring lagging followers up to date to get a quorum. They
