@@ -1,5 +1,6 @@
 """An OTLP/HTTP receiver that decodes requests with OpenTelemetry's own Python package."""
 
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from email.message import Message
@@ -24,6 +25,15 @@ def values(attributes: Iterable[KeyValue]) -> dict[str, Any]:
 
 
 @dataclass
+class Reply:
+    """A response to a request whose spans are not stored."""
+
+    status: int
+    body: bytes
+    headers: dict[str, object]
+
+
+@dataclass
 class Export:
     path: str
     headers: Message
@@ -33,17 +43,22 @@ class Export:
 
 
 class Receiver(ThreadingHTTPServer):
-    """Responds with each status in `failures`, and then accepts requests."""
+    """Responds with each status or reply in `failures`, and then accepts requests."""
 
     def __init__(self, port: int = 0) -> None:
         super().__init__(("127.0.0.1", port), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
-        self.failures: list[int] = []
+        self.failures: list[int | Reply] = []
+        self.max_bytes = 1 << 30
+        self.request_times: list[float] = []
         self.response = ExportTraceServiceResponse()
         self.exports: list[Export] = []
 
     def spans(self) -> list[Span]:
         return [span for export in self.exports for span in export.spans]
+
+    def jobs(self) -> list[str]:
+        return [values(span.attributes)["remuda.job"] for span in self.spans() if span.name == "job"]
 
     def trace(self, job: str) -> dict[str, Span]:
         """Return a job's root span and its descendants by name."""
@@ -62,11 +77,18 @@ class Handler(QuietHandler):
 
     def do_POST(self) -> None:  # noqa: N802
         body = self.read_body()
+        self.server.request_times.append(time.monotonic())
         status = self.server.failures.pop(0) if self.server.failures else 200
         if status == SILENCE:
             self.rfile.read()
             return
 
+        if isinstance(status, Reply):
+            self.respond(status.status, status.body, status.headers)
+            return
+
+        if len(body) > self.server.max_bytes:
+            status = 413
         if status == 200:
             (resource,) = ExportTraceServiceRequest.FromString(body).resource_spans
             spans = [span for scope in resource.scope_spans for span in scope.spans]

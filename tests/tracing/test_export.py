@@ -2,21 +2,26 @@
 
 import json
 import re
+import shutil
+import signal
 import ssl
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
-from receiver import SILENCE, Receiver, values
+from receiver import SILENCE, Receiver, Reply, values
 from remuda_testbed import Dev, until
 from remuda_testbed.http import serving
-from remuda_testbed.machine import Process
+from remuda_testbed.machine import Machine, Process
 
 TRACE = "1234567890abcdef" * 2
 CALLER = "fedcba0987654321"
 SECRET = "do-not-export-this"
+LOGIN_PAGE = Reply(200, f"<html>{SECRET}</html>".encode(), {"content-type": "text/html"})
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +37,7 @@ def receiver() -> Iterator[Receiver]:
         yield server
 
 
-def run_job(dev: Dev, job: str, *flags: str, **variables: str) -> list[str]:
+def run_job(dev: Machine, job: str, *flags: str, **variables: str) -> list[str]:
     """Run a job until its worker is clean, and return the fields of its TRACEPARENT."""
     command = ["run", "--wait-clean", "--job", job, *flags, "--", "printenv", "TRACEPARENT"]
     return dev.run(*command, env=dev.environment | variables).strip().split("-")
@@ -101,6 +106,7 @@ def test_trace_is_complete_although_the_leader_is_killed_during_the_return(recei
 
         record = dev.query("returns", "get", values(trace["return"].attributes)["remuda.return"])["ret"]
         assert int(record["steps"][0]["term"]) < int(record["steps"][-1]["term"])
+        assert values(trace["job"].attributes)["remuda.epoch_text"] == record["epoch"]
         parts = {f"{kind} {part['name']}": part for kind in ["step", "probe"] for part in record["receipt"][f"{kind}s"]}
         assert {"step stop", "step clean", "probe alive"} < set(parts)
         assert set(trace) == {"job", "wait", "lease", "return", "cleaning 1", "host check", *parts}
@@ -166,6 +172,7 @@ def test_only_a_valid_context_is_continued(dev: Dev, receiver: Receiver) -> None
     assert run_job(dev, "overridden", "--env=TRACEPARENT=mine", TRACEPARENT=valid) == ["mine"]
     assert run_job(dev, "crowded", *[f"--job-label=l{n}=x" for n in range(64)], TRACEPARENT=valid)[1] != TRACE
     assert run_job(dev, "unsampled", TRACEPARENT=f"00-{TRACE}-{CALLER}-00")[3] == "00"
+    assert run_job(dev, "random", TRACEPARENT=f"00-{TRACE}-{CALLER}-ff")[3] == "03"
 
     export_once(dev, receiver.url)
     for number, fields in enumerate(passed):
@@ -174,6 +181,7 @@ def test_only_a_valid_context_is_continued(dev: Dev, receiver: Receiver) -> None
         assert not trace["job"].parent_span_id
     assert len({fields[1] for fields in passed}) == len(passed)
     assert receiver.trace("future")["job"].parent_span_id.hex() == CALLER
+    assert receiver.trace("random")
     assert not receiver.trace("unsampled")
 
 
@@ -193,6 +201,8 @@ def test_standard_variables_apply(dev: Dev, receiver: Receiver) -> None:
         OTEL_RESOURCE_ATTRIBUTES="service.name=ignored,site=a%2Cb",
         OTEL_SERVICE_NAME="farm",
         OTEL_BSP_MAX_EXPORT_BATCH_SIZE="5",
+        OTEL_EXPORTER_OTLP_TIMEOUT="0",
+        OTEL_BSP_EXPORT_TIMEOUT="0",
     )
     first = receiver.exports[0]
     assert (first.path, len(first.spans)) == ("/otlp/v1/traces", 5)
@@ -254,11 +264,145 @@ def test_dropped_spans_are_counted(dev: Dev, receiver: Receiver) -> None:
 
 def test_export_resumes_when_an_absent_collector_appears(dev: Dev) -> None:
     port = next(dev.ports)
-    exporter = start_exporter(dev, f"http://127.0.0.1:{port}/{SECRET}", OTEL_BSP_EXPORT_TIMEOUT="3000")
-    exporter.says("cannot reach the collector")
+    url = f"http://127.0.0.1:{port}/{SECRET}"
+    stopped = start_exporter(dev, url).says("cannot reach the collector")
+    stopped.stop()
+    stopped.says("some traces have not been sent")
+    start_exporter(dev, url, OTEL_BSP_EXPORT_TIMEOUT="100").says("dropped spans").stop()
+
+    exporter = start_exporter(dev, url).says("cannot reach the collector")
     with serving(Receiver(port)) as receiver:
         run_job(dev, "later")
         until(lambda: receiver.trace("later"), what="the trace")
         exporter.stop()
-    assert re.search("dropped=[1-9]", exporter.log.read_text())
+    assert receiver.trace("first")
+    exporter.says("dropped=0")
     assert SECRET not in exporter.log.read_text()
+
+
+def test_long_outage_loses_nothing(dev: Dev, receiver: Receiver) -> None:
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+    if not library:
+        pytest.skip("libfaketime is not installed")
+    clock = dev.file("clock", "+0")
+    receiver.failures = [503] * 1000
+    variables = {"LD_PRELOAD": str(library), "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
+    exporter = start_exporter(dev, receiver.url, OTEL_EXPORTER_OTLP_TIMEOUT="0", **variables)
+    until(lambda: receiver.request_times, what="the first request")
+
+    dev.file("later", "+10h").replace(clock)
+    until(lambda: re.search(r"seconds=36\d\d\d|dropped", exporter.log.read_text()), what="ten hours to pass")
+    assert "dropped" not in exporter.log.read_text()
+    receiver.failures = []
+    until(lambda: receiver.trace("first"), what="the trace")
+    exporter.stop()
+
+
+def test_spans_are_kept_until_the_endpoint_is_repaired(dev: Dev, receiver: Receiver) -> None:
+    receiver.failures = [LOGIN_PAGE]
+    assert "not with OTLP" in export_once(dev, receiver.url, status=1)
+
+    receiver.failures = [LOGIN_PAGE, 401, 500]
+    exporter = start_exporter(dev, receiver.url)
+    until(lambda: receiver.trace("first"), what="the trace")
+    exporter.stop()
+    exporter.says("dropped=0")
+    assert SECRET not in exporter.log.read_text()
+
+
+def test_requests_shrink_until_they_fit(dev: Dev, receiver: Receiver) -> None:
+    export_once(dev, receiver.url)
+    everything = receiver.spans()
+    receiver.exports.clear()
+    receiver.max_bytes = 1000
+    export_once(dev, receiver.url)
+    assert receiver.spans() == everything
+
+    receiver.failures = [413]
+    assert "dropped=1\n" in export_once(dev, receiver.url, status=1, OTEL_BSP_MAX_EXPORT_BATCH_SIZE="1")
+
+
+def test_retry_after_also_delays_the_next_spans(dev: Dev, receiver: Receiver) -> None:
+    receiver.failures = [Reply(429, b"", {"retry-after": 2})]
+    log = export_once(dev, receiver.url, status=1, OTEL_BSP_EXPORT_TIMEOUT="1500", OTEL_BSP_MAX_EXPORT_BATCH_SIZE="5")
+    # On an overloaded machine, the exporter may give up before it has read the response.
+    assert receiver.request_times[1] - receiver.request_times[0] >= 2 or "HTTP 429" not in log
+
+
+def test_messages_of_the_collector_are_logged(dev: Dev, receiver: Receiver) -> None:
+    receiver.response.partial_success.error_message = "nearly full"
+    assert "nearly full" in export_once(dev, receiver.url)
+
+    # This message has the same field for its text as google.rpc.Status.
+    refusal = Status(message="bad tenant").SerializeToString()
+    for reply in [
+        Reply(400, refusal, {"content-type": "application/x-protobuf"}),
+        Reply(500, refusal, {"content-type": "application/x-protobuf"}),
+        Reply(200, b'{"partialSuccess": {"rejectedSpans": "1", "errorMessage": "bad tenant"}}', {}),
+    ]:
+        receiver.failures = [reply]
+        assert "bad tenant" in export_once(dev, receiver.url, status=1)
+
+
+def test_export_continues_with_the_records_of_a_restored_cluster(receiver: Receiver) -> None:
+    with Machine() as machine:
+        client, peer, admin, agent = (f"127.0.0.1:{next(machine.ports)}" for _ in range(4))
+        machine.environment |= {
+            "REMUDA_ENDPOINTS": client,
+            "OTEL_EXPORTER_OTLP_ENDPOINT": receiver.url,
+            # A request must not time out, and be repeated, while the exporter is paused.
+            "OTEL_EXPORTER_OTLP_TIMEOUT": "0",
+            "XDG_STATE_HOME": str(machine.directory / "state"),
+            "XDG_CACHE_HOME": str(machine.directory / "cache"),
+        }
+        settings = f"""
+            replica_id = 1
+            data_dir = "{machine.directory}/data"
+            cluster = ["1={peer},{client}"]
+            listen = {{ client = "{client}", peer = "{peer}", admin = "{admin}" }}
+        """
+        machine.file("server.toml", settings)
+        settings = f"""
+            endpoints = ["{client}"]
+            listen = "{agent}"
+            state_dir = "{machine.directory}/agent"
+            workers = [{{ pool = "default", name = "w" }}]
+        """
+        machine.file("agent.toml", settings)
+
+        def start(daemon: str) -> Process:
+            process = machine.spawn(daemon, machine.executable, daemon, f"--config={daemon}.toml")
+            until(lambda: machine.try_run("pool", "list").returncode == 0, what="the cluster")
+            return process
+
+        server = start("server")
+        machine.run("pool", "create", "default")
+        worker = start("agent")
+        exporter = machine.spawn("exporter", machine.executable, "traces", "export")
+        run_job(machine, "sent", "--wait=1m")
+        until(lambda: receiver.trace("sent"), what="the trace")
+
+        # The exporter never sees the next job's events: its stream ends before them, and a restore discards them.
+        with ExitStack() as paused:
+            exporter.send_signal(signal.SIGSTOP)
+            paused.callback(exporter.send_signal, signal.SIGCONT)
+            server.kill()
+            server = start("server")
+            run_job(machine, "missed", "--wait=1m")
+            machine.run("backup", "save", "backup.tar")
+            server.kill()
+            shutil.rmtree(machine.directory / "data")
+            machine.run("backup", "restore", "backup.tar", "--config=server.toml")
+            start("server")
+
+        exporter.says("catching up")
+        run_job(machine, "restored", "--wait=1m")
+        until(lambda: receiver.trace("restored"), what="the trace")
+        exporter.stop()
+        assert receiver.jobs() == ["sent", "missed", "restored"]
+        check_nesting(receiver.trace("missed"))
+
+        receiver.exports.clear()
+        machine.run("traces", "export", "--once", "--since=24h")
+        assert receiver.jobs() == ["sent", "missed", "restored"]
+        worker.stop()

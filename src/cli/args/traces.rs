@@ -26,7 +26,7 @@ pub(crate) struct TracesExportArgs {
     /// Export only the jobs of this pool
     #[arg(long)]
     pub(crate) pool: Option<String>,
-    /// Skip the jobs whose cleaning ended longer ago than this
+    /// Begin with the jobs whose cleaning ended within this time. The cluster keeps jobs for a day
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) since: Option<Duration>,
     /// Exit after the jobs that have already ended, and fail if any of their spans were dropped

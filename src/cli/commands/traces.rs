@@ -2,18 +2,24 @@
 //!
 //! The exporter is an ordinary client. It watches for the ends of returns, reads each one's job and receipt, and sends
 //! their spans. It has no queue: while the collector is slow, further jobs wait in the cluster's event history.
+//! The cluster keeps records for longer than events, so an exporter that has missed events lists the records instead.
 
 mod collector;
 pub(crate) mod context;
 mod otlp;
+mod response;
 mod spans;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::try_join_all;
 use remuda_client::{Client, Error, WatchItem, WatchOptions, WatchStart};
-use remuda_wire::v1::{Consistency, Event, GetJobRequest, GetPoolRequest, GetReturnRequest, JobOutcome, ReadOptions};
+use remuda_daemon::notify;
+use remuda_wire::v1::{
+    Consistency, Event, GetJobRequest, GetPoolRequest, GetReturnRequest, JobOutcome, ListReturnsRequest, ReadOptions,
+    Return, r#return,
+};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -32,15 +38,25 @@ const BATCH_JOBS: usize = 32;
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// The pause before a read is repeated while the cluster is unavailable.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long the cluster keeps events. Older jobs can be found only in its records.
+const EVENT_RETENTION: Duration = Duration::from_secs(3600);
+/// How much later a return may end by its record than by its event. The record's duration comes from another clock.
+const END_TIME_TOLERANCE: Duration = Duration::from_millis(500);
+/// The largest page that the cluster allows. It scans all returns for each page.
+const PAGE_SIZE: i32 = 1000;
 
 pub(crate) async fn run_traces_command(context: &Context, command: TracesCommand) -> Result<(), Failure> {
     let TracesCommand::Export(args) = command;
     let mut exporter = Exporter {
-        collector: Collector::from_environment().map_err(Failure::usage)?,
+        collector: Collector::from_environment(args.once).map_err(Failure::usage)?,
         client: context.client()?,
         once: args.once,
         not_before: args.since.and_then(|since| SystemTime::now().checked_sub(since)),
+        position: args.since.is_some_and(|since| since > EVENT_RETENTION).then_some(0),
+        last_exported: None,
+        before_restore: None,
         waits: HashMap::new(),
+        pending: VecDeque::new(),
         has_skipped_jobs: false,
     };
     let stop = CancellationToken::new();
@@ -48,11 +64,16 @@ pub(crate) async fn run_traces_command(context: &Context, command: TracesCommand
 
     let parent = args.pool.as_deref().map(names::full_pool_name).unwrap_or_default();
     tracing::info!(collector = exporter.collector.origin(), "exporting traces");
-    let finished = stop.run_until_cancelled(exporter.watch(parent)).await.transpose()?;
+    notify::ready();
+    let finished = stop.run_until_cancelled(exporter.watch(parent)).await.transpose();
 
+    if let Some(oldest) = exporter.pending.front() {
+        let oldest = humantime::format_rfc3339_seconds(oldest.at);
+        tracing::warn!(%oldest, "some traces have not been sent: export again, with a --since that covers the oldest");
+    }
     let Collector { exported, dropped, .. } = exporter.collector;
     tracing::info!(exported, dropped, "stopped exporting spans");
-    match finished {
+    match finished? {
         None if args.once => Err(Failure::Interrupted),
         Some(()) if dropped > 0 || exporter.has_skipped_jobs => {
             Err(Failure::other("some spans were dropped: fix the cause that is logged above, and export again"))
@@ -66,6 +87,13 @@ struct Exporter {
     collector: Collector,
     once: bool,
     not_before: Option<SystemTime>,
+    /// The revision up to which all ended returns have been found. `None` means to begin at the oldest event.
+    position: Option<u64>,
+    /// The returns whose traces have yet to be sent, oldest first. The cluster's limit on its records bounds this.
+    pending: VecDeque<EndedReturn>,
+    last_exported: Option<EndedReturn>,
+    /// The last return that was exported before the cluster was restored from a backup.
+    before_restore: Option<EndedReturn>,
     /// How long each running job waited for its worker, by the epoch (fencing token) of its lease. The exporter keeps
     /// this because the cluster forgets it after an hour.
     waits: HashMap<u64, prost_types::Duration>,
@@ -73,7 +101,7 @@ struct Exporter {
 }
 
 impl Exporter {
-    /// Exports the jobs of a pool, or of all pools if `parent` is empty, starting at the oldest retained event.
+    /// Exports the jobs of a pool, or of all pools if `parent` is empty.
     async fn watch(&mut self, parent: String) -> Result<(), Error> {
         if !parent.is_empty() {
             // A watch accepts a pool that does not exist, which would hide a typo.
@@ -83,71 +111,135 @@ impl Exporter {
         let options = WatchOptions { parent, no_follow: self.once, ..WatchOptions::default() };
         let starting_at = |revision| WatchOptions { from: WatchStart::Revision(revision), ..options.clone() };
         let mut watch = self.client.watch(starting_at(1));
-        let mut batch = Vec::new();
         let mut send_at = Instant::now();
 
         loop {
-            if batch.len() >= BATCH_JOBS || Instant::now() >= send_at {
-                self.export(&std::mem::take(&mut batch)).await?;
+            if self.pending.len() >= BATCH_JOBS || Instant::now() >= send_at {
+                self.export().await?;
                 send_at = Instant::now() + BATCH_DELAY;
             }
             let item = tokio::select! {
                 item = watch.next() => item,
-                () = sleep_until(send_at), if !batch.is_empty() => continue,
+                () = sleep_until(send_at), if !self.pending.is_empty() => continue,
             };
             match item {
-                None => return self.export(&batch).await,
+                None => return self.export().await,
                 Some(Ok(WatchItem::Events { events, .. })) => {
-                    batch.extend(events.into_iter().filter_map(|event| self.observe(event)));
+                    let revision = events.first().map(|event| event.revision);
+                    for event in events {
+                        self.observe(event);
+                    }
+                    self.position = self.position.max(revision);
                 }
-                Some(Ok(_)) => {}
+                Some(Ok(WatchItem::Bookmark { revision, .. })) => self.position = self.position.max(Some(revision)),
+                Some(Ok(WatchItem::Workers { .. })) => {}
                 Some(Err(error)) if error.is("REVISION_COMPACTED") => {
-                    let oldest = oldest_retained_revision(&error).ok_or(error)?;
-                    if watch.token().is_some() {
-                        tracing::warn!(oldest, "dropped the traces of jobs whose events the cluster no longer has");
-                        self.has_skipped_jobs = true;
+                    self.export().await?;
+                    let oldest = oldest_retained_revision(&error);
+                    match (oldest, self.position) {
+                        (None, _) => {
+                            tracing::warn!("the cluster was restored: unsent traces that its backup lacks are lost");
+                            self.has_skipped_jobs = true;
+                            self.before_restore = self.last_exported.clone();
+                            self.position = Some(0);
+                        }
+                        (Some(oldest), Some(position)) if position + 1 < oldest => {
+                            while let Err(error) = self.catch_up(&options.parent, position).await {
+                                self.pause_before_retry(error).await?;
+                            }
+                        }
+                        _ => {}
                     }
                     self.waits.clear();
-                    watch = self.client.watch(starting_at(oldest));
+                    watch = self.client.watch(starting_at(oldest.unwrap_or(1)));
                 }
                 Some(Err(error)) => self.pause_before_retry(error).await?,
             }
         }
     }
 
-    /// Processes one cluster event. If it says how long a job waited for its worker, remembers that time. Returns
-    /// `Some` if it says that a job's worker has finished cleaning, unless `--since` excludes that job.
-    fn observe(&mut self, event: Event) -> Option<EndedReturn> {
+    /// Remembers how long a job waited for its worker, or queues a job whose worker has finished cleaning.
+    fn observe(&mut self, event: Event) {
         match event.kind.as_str() {
-            "WAITER_ENDED" if event.epoch != 0 => {
-                self.waits.insert(event.epoch, event.elapsed?);
-                None
-            }
-            "RETURN_ENDED" if event.epoch != 0 => {
-                let waited = self.waits.remove(&event.epoch);
-                let at = event.at.and_then(|at| SystemTime::try_from(at).ok());
-                (at >= self.not_before).then_some(EndedReturn { event, waited })
-            }
-            _ => None,
+            "WAITER_ENDED" if event.epoch != 0 => self.waits.extend(event.elapsed.map(|waited| (event.epoch, waited))),
+            "RETURN_ENDED" => self.enqueue(EndedReturn::from_event(event)),
+            _ => {}
         }
     }
 
-    async fn export(&mut self, returns: &[EndedReturn]) -> Result<(), Error> {
-        for batch in returns.chunks(BATCH_JOBS) {
-            let traces = try_join_all(batch.iter().map(|ended| self.read_trace(ended))).await?;
+    /// Queues a return for export, unless it has no job, has been handled before, or is excluded by `--since`.
+    fn enqueue(&mut self, mut ended: EndedReturn) {
+        ended.waited = self.waits.remove(&ended.epoch);
+        // A restored cluster has the old one's jobs, but it may use the old one's later revisions for new jobs.
+        let is_repeated = Some(ended.revision) <= self.position
+            || self
+                .before_restore
+                .as_ref()
+                .is_some_and(|last| ended.revision <= last.revision && ended.at <= last.at + END_TIME_TOLERANCE);
+        if ended.epoch != 0 && !is_repeated && Some(ended.at) >= self.not_before {
+            self.pending.push_back(ended);
+        }
+    }
+
+    /// Queues the returns that ended after the revision `position`, using the cluster's records instead of its events.
+    async fn catch_up(&mut self, parent: &str, position: u64) -> Result<(), Error> {
+        let mut request = ListReturnsRequest { parent: parent.to_owned(), page_size: PAGE_SIZE, ..Default::default() };
+        let mut missed = Vec::new();
+        let mut is_complete = position == 0;
+
+        // All pages are read before anything is sent, because a page token would expire while the collector is down.
+        let revision = loop {
+            let page = self.client.request(request.clone()).await?;
+            for record in page.returns {
+                if record.ended_revision > position {
+                    missed.push(EndedReturn::from_record(record));
+                } else {
+                    // The cluster deletes its oldest successful jobs first, so this one shows that none is missing.
+                    is_complete |=
+                        record.result() == r#return::Result::Accepted && record.outcome() == JobOutcome::Success;
+                }
+            }
+            if page.next_page_token.is_empty() {
+                break page.header.unwrap_or_default().revision;
+            }
+            request.page_token = page.next_page_token;
+        };
+
+        missed.sort_by_key(|ended| ended.revision);
+        for ended in missed {
+            self.enqueue(ended);
+        }
+        self.position = Some(revision);
+        tracing::info!(jobs = self.pending.len(), "catching up from the cluster's records");
+        if !is_complete {
+            tracing::warn!("may have dropped the traces of jobs whose records the cluster no longer has");
+            self.has_skipped_jobs = true;
+        }
+        Ok(())
+    }
+
+    /// Sends the traces of all pending returns.
+    async fn export(&mut self) -> Result<(), Error> {
+        while !self.pending.is_empty() {
+            let count = self.pending.len().min(BATCH_JOBS);
+            let traces = try_join_all(self.pending.range(..count).map(|ended| self.read_trace(ended))).await?;
             self.has_skipped_jobs |= traces.contains(&None);
             self.collector.send(&traces.into_iter().flatten().flatten().collect::<Vec<_>>()).await;
+            self.last_exported = self.pending.drain(..count).next_back();
         }
         Ok(())
     }
 
     /// Returns a job's spans, or `None` if the cluster has deleted its records.
     async fn read_trace(&self, ended: &EndedReturn) -> Result<Option<Vec<otlp::Span>>, Error> {
+        // These records no longer change, so any replica that has the event can serve them. Retries ask the leader,
+        // because a restored cluster may never reach the event's revision.
+        let mut read = Some(ReadOptions { consistency: Consistency::Stale.into(), min_revision: ended.revision });
         loop {
-            match self.read_job(ended).await {
+            match self.read_job(ended, read.take()).await {
                 Ok(job) => return Ok(Some(job.iter().flat_map(FinishedJob::spans).collect())),
                 Err(error) if error.code() == Code::NotFound => {
-                    tracing::warn!(worker = ended.event.worker, %error, "dropped the trace of a job without a record");
+                    tracing::warn!(worker = ended.worker, %error, "dropped the trace of a job without a record");
                     return Ok(None);
                 }
                 Err(error) => self.pause_before_retry(error).await?,
@@ -157,10 +249,8 @@ impl Exporter {
 
     /// Fetches the records of a finished job and of its worker's cleaning. Returns `None` if no job ran under the
     /// lease, as when the grant was cancelled.
-    async fn read_job(&self, EndedReturn { event, waited }: &EndedReturn) -> Result<Option<FinishedJob>, Error> {
-        // These records no longer change, so any replica that has the event can serve them.
-        let read = Some(ReadOptions { consistency: Consistency::Stale.into(), min_revision: event.revision });
-        let request = GetReturnRequest { name: event.return_name.clone(), read, wait: None };
+    async fn read_job(&self, ended: &EndedReturn, read: Option<ReadOptions>) -> Result<Option<FinishedJob>, Error> {
+        let request = GetReturnRequest { name: ended.name.clone(), read, wait: None };
         let worker_return = self.client.request(request).await?.ret.unwrap_or_default();
         // A grant that was cancelled before its client saw it is returned without an outcome.
         if worker_return.cause == "RETURNED" && worker_return.outcome() == JobOutcome::Unspecified {
@@ -168,19 +258,19 @@ impl Exporter {
         }
 
         let found =
-            self.client.request(GetJobRequest { worker: event.worker.clone(), epoch: event.epoch, read }).await?;
-        Ok(found.job.filter(|job| job.return_name == event.return_name).map(|job| FinishedJob {
+            self.client.request(GetJobRequest { worker: ended.worker.clone(), epoch: ended.epoch, read }).await?;
+        Ok(found.job.filter(|job| job.return_name == ended.name).map(|job| FinishedJob {
             cluster: found.header.unwrap_or_default().cluster_id,
             job,
-            waited: found.waited.or(*waited),
+            waited: found.waited.or(ended.waited),
             worker_return,
-            cleaned_at: event.at,
+            cleaned_at: Some(ended.at.into()),
         }))
     }
 
     /// Waits if the exporter should try again after this error, and otherwise returns the error.
     async fn pause_before_retry(&self, error: Error) -> Result<(), Error> {
-        if self.once || !error.is_transient() {
+        if self.once || !(error.is_transient() || error.is("PAGE_EXPIRED")) {
             return Err(error);
         }
         tracing::warn!(%error, "cannot read from the cluster: trying again");
@@ -189,8 +279,30 @@ impl Exporter {
     }
 }
 
-/// The event that reports the end of a returned worker's cleaning, and how long the job had waited for that worker.
+/// The end of a returned worker's cleaning, and how long the job had waited for that worker.
+#[derive(Clone)]
 struct EndedReturn {
-    event: Event,
+    name: String,
+    worker: String,
+    epoch: u64,
+    revision: u64,
+    at: SystemTime,
     waited: Option<prost_types::Duration>,
+}
+
+impl EndedReturn {
+    fn from_event(event: Event) -> Self {
+        let Event { return_name: name, worker, epoch, revision, at, .. } = event;
+        Self { name, worker, epoch, revision, at: system_time(at), waited: None }
+    }
+
+    fn from_record(record: Return) -> Self {
+        let Return { name, worker, epoch, ended_revision: revision, began_at, took, .. } = record;
+        let took: Duration = took.and_then(|took| took.try_into().ok()).unwrap_or_default();
+        Self { name, worker, epoch, revision, at: system_time(began_at) + took, waited: None }
+    }
+}
+
+fn system_time(time: Option<prost_types::Timestamp>) -> SystemTime {
+    time.and_then(|time| time.try_into().ok()).unwrap_or(SystemTime::UNIX_EPOCH)
 }

@@ -5,7 +5,6 @@
 //! * No message contains a header, or more of the collector's URL than its origin, because both can hold credentials.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroU32;
 use std::time::Duration;
 
 use opentelemetry::KeyValue;
@@ -14,14 +13,20 @@ use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::transform::common::tonic::Attributes;
 use prost::Message as _;
 use remuda_wire::variables;
-use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, RETRY_AFTER};
-use reqwest::{Certificate, Client, Response, Url};
+use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName};
+use reqwest::{Certificate, Client, Url};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::otlp::{self, ExportTracePartialSuccess, Span};
+use super::otlp::{self, Span};
+use super::response::Outcome;
 
 /// The delay before the first retry, which doubles up to the maximum.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
+/// How long `--once` retries a request by default. The value is OpenTelemetry's default.
+const ONCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a lasting problem is logged, so that an outage does not fill the log.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of bytes to read from the collector's response. A valid response has only a number and a message.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
@@ -31,8 +36,13 @@ pub(super) struct Collector {
     url: Url,
     resource: Resource,
     batch_size: usize,
-    /// The total time allowed for sending one batch of spans, including retries.
-    batch_timeout: Duration,
+    /// The total time that the user allows for one request and its retries.
+    batch_timeout: Option<Duration>,
+    /// Whether someone waits for the export to end, so that it must fail instead of waiting for a repair.
+    once: bool,
+    /// The earliest time for the next request, even if that request has other spans.
+    resume_at: Instant,
+    next_warning_at: Instant,
     pub(super) exported: usize,
     pub(super) dropped: usize,
 }
@@ -40,7 +50,7 @@ pub(super) struct Collector {
 impl Collector {
     /// Configures the client from the `OTEL_*` environment variables, with the defaults of the OpenTelemetry
     /// specification.
-    pub(super) fn from_environment() -> Result<Self, String> {
+    pub(super) fn from_environment(once: bool) -> Result<Self, String> {
         let protocol = otlp_variable("PROTOCOL");
         if variables::read_text(&protocol).is_some_and(|value| value != "http/protobuf") {
             return Err(format!("{protocol} must be http/protobuf: use the collector's HTTP port, usually 4318"));
@@ -63,8 +73,11 @@ impl Collector {
             client: http_client(&url)?,
             url,
             resource: Resource { attributes, ..Resource::default() },
-            batch_size: read_number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512)? as usize,
-            batch_timeout: Duration::from_millis(read_number("OTEL_BSP_EXPORT_TIMEOUT", 30_000)?.into()),
+            batch_size: read_number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 1)?.unwrap_or(512) as usize,
+            batch_timeout: read_timeout("OTEL_BSP_EXPORT_TIMEOUT")?,
+            once,
+            resume_at: Instant::now(),
+            next_warning_at: Instant::now(),
             exported: 0,
             dropped: 0,
         })
@@ -75,60 +88,104 @@ impl Collector {
     }
 
     /// Sends spans, and logs how many of them the collector rejected or did not accept in time.
-    pub(super) async fn send(&mut self, spans: &[Span]) {
-        for batch in spans.chunks(self.batch_size) {
-            let mut last_error = "the collector did not respond in time".to_owned();
-            let delivery = tokio::time::timeout(self.batch_timeout, self.deliver(batch, &mut last_error)).await;
-            let (dropped, reason) = match delivery.ok().flatten() {
-                Some(result) => (batch.len().min(result.rejected_spans.try_into().unwrap_or(0)), result.error_message),
-                None => (batch.len(), last_error),
+    pub(super) async fn send(&mut self, mut spans: &[Span]) {
+        let mut batch_size = self.batch_size;
+        while !spans.is_empty() {
+            let (batch, rest) = spans.split_at(batch_size.min(spans.len()));
+            let (dropped, reason) = match self.deliver(batch).await {
+                Outcome::TooLarge if batch.len() > 1 => {
+                    batch_size = batch.len() / 2;
+                    continue;
+                }
+                Outcome::TooLarge => (1, "the collector responded with HTTP 413 to a single span".to_owned()),
+                Outcome::Accepted { rejected, message } => (rejected.min(batch.len()), message),
+                Outcome::Refused { reason } | Outcome::Unavailable { reason, .. } | Outcome::Unusable { reason } => {
+                    (batch.len(), reason)
+                }
             };
 
+            spans = rest;
             self.exported += batch.len() - dropped;
             self.dropped += dropped;
             if dropped > 0 {
                 tracing::warn!(spans = dropped, total = self.dropped, reason, "dropped spans");
+            } else if !reason.is_empty() && self.may_warn() {
+                tracing::warn!(reason, "the collector accepted spans with a warning");
             }
         }
     }
 
-    /// Sends spans to the collector, retrying after temporary failures. Returns `None` if the collector refuses them
-    /// permanently.
-    async fn deliver(&self, spans: &[Span], last_error: &mut String) -> Option<ExportTracePartialSuccess> {
-        let scope = Some(InstrumentationScope { name: "remuda".to_owned(), ..InstrumentationScope::default() });
-        let scope_spans = vec![otlp::ScopeSpans { scope, spans: spans.to_vec() }];
-        let resource_spans = vec![otlp::ResourceSpans { resource: Some(self.resource.clone()), scope_spans }];
-        let body = otlp::ExportTraceServiceRequest { resource_spans }.encode_to_vec();
+    /// Repeats a request until the collector decides on its spans or the time is up. Returns the last outcome.
+    async fn deliver(&mut self, spans: &[Span]) -> Outcome {
+        let body = self.encode(spans);
+        sleep_until(self.resume_at).await;
 
+        let started = Instant::now();
+        let mut limit = self.batch_timeout.unwrap_or(if self.once { ONCE_TIMEOUT } else { Duration::MAX });
         let mut delay = FIRST_RETRY_DELAY;
+        let mut has_failed = false;
         loop {
-            let request = self.client.post(self.url.clone()).header(CONTENT_TYPE, "application/x-protobuf");
-            match request.body(body.clone()).send().await.map_err(reqwest::Error::without_url) {
-                Ok(response) if response.status().is_success() => {
-                    return Some(read_rejections(response).await.unwrap_or_default());
+            let unavailable = |reason| Outcome::Unavailable { reason, retry_after: Duration::ZERO };
+            let outcome = match timeout(limit.saturating_sub(started.elapsed()), self.post(body.clone())).await {
+                Ok(Ok(outcome)) => outcome,
+                Ok(Err(error)) => {
+                    unavailable(format!("cannot reach the collector: {}", root_cause(&error.without_url())))
                 }
-                Ok(response) => {
-                    *last_error = format!("the collector responded with HTTP {}", response.status());
-                    if !matches!(response.status().as_u16(), 429 | 502..=504) {
-                        return None;
-                    }
-                    let seconds = response.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok());
-                    delay = delay.max(Duration::from_secs(seconds.unwrap_or(0)));
+                Err(_) => unavailable("the collector did not respond in time".to_owned()),
+            };
+            let (reason, retry_after) = match &outcome {
+                Outcome::Unavailable { reason, retry_after } => (reason, *retry_after),
+                Outcome::Unusable { reason } if !self.once => (reason, Duration::ZERO),
+                Outcome::Accepted { .. } if has_failed => {
+                    tracing::info!("the collector accepts spans again");
+                    return outcome;
                 }
-                Err(error) => *last_error = format!("cannot reach the collector: {}", root_cause(&error)),
+                _ => return outcome,
+            };
+
+            if self.batch_timeout.is_none() {
+                limit = limit.max(ONCE_TIMEOUT + retry_after);
             }
-            tokio::time::sleep(delay).await;
+            self.resume_at = Instant::now() + retry_after + delay.mul_f64(rand::random_range(0.5..1.0));
+            if self.resume_at - started >= limit {
+                return outcome;
+            }
+
+            if self.may_warn() || !has_failed {
+                tracing::warn!(reason, seconds = started.elapsed().as_secs(), "cannot send spans: trying again");
+            }
+            has_failed = true;
+            sleep_until(self.resume_at).await;
             delay = (delay * 2).min(MAX_RETRY_DELAY);
         }
     }
-}
 
-async fn read_rejections(mut response: Response) -> Option<ExportTracePartialSuccess> {
-    let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.ok()?.filter(|_| body.len() < MAX_RESPONSE_BYTES) {
-        body.extend_from_slice(&chunk);
+    fn encode(&self, spans: &[Span]) -> Vec<u8> {
+        let scope = Some(InstrumentationScope { name: "remuda".to_owned(), ..InstrumentationScope::default() });
+        let scope_spans = vec![otlp::ScopeSpans { scope, spans: spans.to_vec() }];
+        let resource_spans = vec![otlp::ResourceSpans { resource: Some(self.resource.clone()), scope_spans }];
+        otlp::ExportTraceServiceRequest { resource_spans }.encode_to_vec()
     }
-    otlp::ExportTraceServiceResponse::decode(body.as_slice()).ok()?.partial_success
+
+    async fn post(&self, body: Vec<u8>) -> Result<Outcome, reqwest::Error> {
+        let request = self.client.post(self.url.clone()).header(CONTENT_TYPE, "application/x-protobuf");
+        let mut response = request.body(body).send().await?;
+
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await?.filter(|_| body.len() < MAX_RESPONSE_BYTES) {
+            body.extend_from_slice(&chunk);
+        }
+        Ok(Outcome::from_response(response.status(), response.headers(), &body))
+    }
+
+    /// Returns `true` at most once in each [`WARNING_INTERVAL`].
+    fn may_warn(&mut self) -> bool {
+        let is_due = Instant::now() >= self.next_warning_at;
+        if is_due {
+            self.next_warning_at = Instant::now() + WARNING_INTERVAL;
+        }
+        is_due
+    }
 }
 
 fn http_client(url: &Url) -> Result<Client, String> {
@@ -142,7 +199,7 @@ fn http_client(url: &Url) -> Result<Client, String> {
         .user_agent(concat!("remuda/", env!("CARGO_PKG_VERSION")))
         .default_headers(headers.ok_or_else(|| format!("{variable} contains an invalid HTTP header"))?)
         .redirect(reqwest::redirect::Policy::none())
-        .timeout(Duration::from_millis(read_number(&otlp_variable("TIMEOUT"), 10_000)?.into()));
+        .timeout(read_timeout(&otlp_variable("TIMEOUT"))?.unwrap_or(Duration::from_secs(10)));
     if matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")) {
         builder = builder.no_proxy();
     }
@@ -169,9 +226,16 @@ fn otlp_variable(setting: &str) -> String {
     if variables::read_text(&specific).is_some() { specific } else { format!("OTEL_EXPORTER_OTLP_{setting}") }
 }
 
-fn read_number(variable: &str, default: u32) -> Result<u32, String> {
-    let number = variables::read_text(variable).map_or(Ok(default), |value| value.parse().map(NonZeroU32::get));
-    number.map_err(|_| format!("{variable} must be a whole number from 1 to {}, without a unit", u32::MAX))
+fn read_number(variable: &str, min: u32) -> Result<Option<u32>, String> {
+    let invalid = || format!("{variable} must be a whole number from {min} to {}, without a unit", u32::MAX);
+    let parse = |value: String| value.parse().ok().filter(|number| *number >= min).ok_or_else(invalid);
+    variables::read_text(variable).map(parse).transpose()
+}
+
+/// Reads a timeout in milliseconds, where 0 means no limit.
+fn read_timeout(variable: &str) -> Result<Option<Duration>, String> {
+    let millis = read_number(variable, 0)?;
+    Ok(millis.map(|millis| if millis == 0 { Duration::MAX } else { Duration::from_millis(millis.into()) }))
 }
 
 /// Reads a list of the form `key=value,key=value`, whose values are percent-encoded.

@@ -17,13 +17,17 @@ pub(super) const LEASE_SPAN: &str = "lease";
 /// The maximum number of labels that a job may already have for [`PARENT_LABEL`] to be added. A job can have 64 labels,
 /// and three are reserved for `job-key`, `image` and `team`.
 const MAX_OTHER_LABELS: usize = 60;
+/// The trace flag that says that the caller records its trace.
+const SAMPLED: u8 = 1;
+/// The trace flag that says that the trace id is random. It must be passed on with the id, unlike unknown flags.
+const RANDOM_TRACE_ID: u8 = 2;
 
 /// The caller's span, under which a job's trace continues.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TraceParent {
     trace: TraceId,
     pub(super) span: SpanId,
-    is_sampled: bool,
+    flags: u8,
 }
 
 impl TraceParent {
@@ -37,10 +41,10 @@ impl TraceParent {
         let version = hex(2).filter(|version| *version != "ff")?;
         let trace = TraceId::from_hex(hex(32)?).ok().filter(|id| *id != TraceId::INVALID)?;
         let span = SpanId::from_hex(hex(16)?).ok().filter(|id| *id != SpanId::INVALID)?;
-        let is_sampled = u8::from_str_radix(hex(2)?, 16).ok()? & 1 == 1;
+        let flags = u8::from_str_radix(hex(2)?, 16).ok()? & (SAMPLED | RANDOM_TRACE_ID);
 
         // Only later versions may have further fields.
-        (version != "00" || fields.next().is_none()).then_some(Self { trace, span, is_sampled })
+        (version != "00" || fields.next().is_none()).then_some(Self { trace, span, flags })
     }
 
     /// Returns the caller's span from the `traceparent` label in the `--job-label` arguments. If there is no such
@@ -57,7 +61,7 @@ impl TraceParent {
     }
 
     fn encode(self) -> String {
-        format!("00-{}-{}-{:02x}", self.trace, self.span, u8::from(self.is_sampled))
+        format!("00-{}-{}-{:02x}", self.trace, self.span, self.flags)
     }
 }
 
@@ -83,13 +87,13 @@ impl JobTrace {
 
     /// Returns `false` if the caller has decided not to record its trace.
     pub(super) fn is_sampled(&self) -> bool {
-        self.parent.is_none_or(|parent| parent.is_sampled)
+        self.parent.is_none_or(|parent| parent.flags & SAMPLED != 0)
     }
 
     /// Adds the variables with which the job's command can continue the trace, unless the user has set `TRACEPARENT`.
     pub(crate) fn pass_to_job(&self, env: &mut HashMap<String, String>) {
-        let lease =
-            TraceParent { trace: self.trace_id(), span: self.span_id(LEASE_SPAN), is_sampled: self.is_sampled() };
+        let flags = self.parent.map_or(SAMPLED, |parent| parent.flags);
+        let lease = TraceParent { trace: self.trace_id(), span: self.span_id(LEASE_SPAN), flags };
         env.entry("TRACEPARENT".to_owned()).or_insert_with(|| lease.encode());
         if let Some(state) = self.parent.and(remuda_wire::variables::read_text("TRACESTATE")) {
             env.entry("TRACESTATE".to_owned()).or_insert(state);

@@ -75,3 +75,10 @@ pub(super) struct ExportTracePartialSuccess {
     #[prost(string, tag = "2")]
     pub(super) error_message: String,
 }
+
+/// The body of an error response, which is a `google.rpc.Status`.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct RpcStatus {
+    #[prost(string, tag = "2")]
+    pub(super) message: String,
+}

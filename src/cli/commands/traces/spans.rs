@@ -55,6 +55,8 @@ impl FinishedJob {
             .text("remuda.job", &job.job_id)
             .text("remuda.team", job.job_labels.get("team").map_or("", String::as_str))
             .number("remuda.epoch", job.epoch)
+            // Backends that use floating-point numbers round a fencing token.
+            .text("remuda.epoch_text", &job.epoch.to_string())
             .outcome(state, has_failed);
         if self.waited.is_some() {
             trace.add(Some("job"), "wait", queued..granted);
@@ -113,6 +115,7 @@ impl TraceBuilder {
             let outcome = if run.name == "REPORTED" { &run.detail } else { &run.name };
             self.add(Some("return"), &name, start..end)
                 .number("remuda.run", run.run)
+                .text("remuda.run_text", &run.run.to_string())
                 .outcome(outcome, !["CLEAN", "STOPPED", "REPLACED", "OVERTAKEN"].contains(&outcome.as_str()));
             if let Some(receipt) = record.receipt.as_ref().filter(|_| last_reported == Some(index)) {
                 self.add_receipt(&name, receipt, end.saturating_sub(nanos(receipt.took)).max(start)..end);
