@@ -169,11 +169,11 @@ def test_a_shared_pool_shows_what_teams_have_and_why_each_job_waits(new_cluster,
     for worker in ("default/w-1", "default/w-2"):
         cluster.until(worker, "BUSY")
     start("web-3", "team=web")
-    tab.shows("Team web has 2 and is next.")
+    tab.shows("Team web has 2 workers, and this job is next.")
     start("load-1", "team=data", "db=yes")
     start("ann-1", "team=ann")
     tab.shows("Held back by a limit: at most 1 worker for db.")
-    tab.shows("Team web has 2; first go 1 of team ann (has none).")
+    tab.shows("Team web has 2 workers, and this job waits behind 1 job of team ann (which has no workers).")
     assert tab.run("[...document.querySelectorAll('.line b')].map((job) => job.textContent)") == [
         "ann-1",
         "web-3",
@@ -181,7 +181,7 @@ def test_a_shared_pool_shows_what_teams_have_and_why_each_job_waits(new_cluster,
     ]
     tab.shows("2 workers, 1 waiting")
     tab.click(".line a", "ann-1")
-    tab.shows("Team ann has none and is next.")
+    tab.shows("Team ann has no workers, and this job is next.")
     cluster.run("stop", "web-2")
     tab.shows("team ann had 0, and no team that waited had fewer")
     assert not tab.problems

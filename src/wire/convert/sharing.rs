@@ -106,15 +106,21 @@ pub(super) fn explain_wait(standing: &Standing) -> String {
         standing.gets_way.then(|| "a job that makes way is stopped for it, unless another ends first".to_owned());
     let turn = standing.team.as_ref().map(|team| {
         let own = format!("{} {}", describe_team(&team.own.team), describe_workers_held(&team.own.team, team.own.has));
+        let count_jobs = |jobs: u64| format!("{jobs} {}", if jobs == 1 { "job" } else { "jobs" });
         let other = |Rival { team, has: workers, jobs }: &Rival| match &**team {
-            "" => format!("{jobs} without a team"),
-            team => format!("{jobs} of team {team} ({})", describe_workers_held(team, *workers)),
+            "" => format!("{} without a team", count_jobs(*jobs)),
+            team => format!("{} of team {team} (which {})", count_jobs(*jobs), describe_workers_held(team, *workers)),
         };
-        let mut first: Vec<_> = team.others.iter().map(other).collect();
+
+        let mut ahead: Vec<_> = team.others.iter().map(other).collect();
         let unnamed = standing.ahead - team.own.jobs - team.others.iter().map(|rival| rival.jobs).sum::<u64>();
-        first.extend((unnamed > 0).then(|| format!("{unnamed} of other teams")));
-        first.extend((team.own.jobs > 0).then(|| format!("{} of its own that came earlier", team.own.jobs)));
-        if first.is_empty() { format!("{own} and is next") } else { format!("{own}; first go {}", first.join(", ")) }
+        ahead.extend((unnamed > 0).then(|| format!("{} of other teams", count_jobs(unnamed))));
+        ahead.extend((team.own.jobs > 0).then(|| format!("{} of the same team", count_jobs(team.own.jobs))));
+        if ahead.is_empty() {
+            format!("{own}, and this job is next")
+        } else {
+            format!("{own}, and this job waits behind {}", ahead.join(" and "))
+        }
     });
     turn.into_iter().chain(preemption_note).collect::<Vec<_>>().join("; ")
 }
@@ -125,7 +131,11 @@ fn describe_team(team: &str) -> String {
 
 fn describe_workers_held(team: &str, workers: u64) -> String {
     let verb = if team.is_empty() { "have" } else { "has" };
-    if workers == 0 { format!("{verb} none") } else { format!("{verb} {workers}") }
+    match workers {
+        0 => format!("{verb} no workers"),
+        1 => format!("{verb} 1 worker"),
+        _ => format!("{verb} {workers} workers"),
+    }
 }
 
 /// Explains why a waiting acquire was the next one to be served.

@@ -8,9 +8,9 @@ hold web-1 team=web; hold web-2 team=web; queue web-3 team=web; queue web-4 team
 typed 'remuda pool update default --set share_by=team'
 #> default: share_by: {} -> "team"
 why ann-1
-#> ann-1 has waited: place 1. 2 in use; team ann has none and is next.
+#> ann-1 has waited: place 1. 2 in use; team ann has no workers, and this job is next.
 why web-4
-#> web-4 has waited: place 3. 2 in use; team web has 2; first go 1 of team ann (has none), 1 of its own that came earlier.
+#> web-4 has waited: place 3. 2 in use; team web has 2 workers, and this job waits behind 1 job of team ann (which has no workers) and 1 job of the same team.
 remuda pool waiting -o json | grep -c '"team": "ann"'
 #> 2
 COLS=200 typed 'remuda pool waiting' | cut -d ' ' -f 1 | xargs
@@ -29,7 +29,7 @@ remuda stop web-1 > /dev/null; when_running ann-1; field ann-1 waited
 field web-2 waited
 #> no: the worker was free
 why web-3
-#> web-3 has waited: place 1. 2 in use; team web has 1 and is next.
+#> web-3 has waited: place 1. 2 in use; team web has 1 worker, and this job is next.
 
 touch {ann-1,web-3,web-4}.done; wait; field web-3 waited
 #> {}s: team web had 1, and no team that waited had fewer
