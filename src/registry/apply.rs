@@ -16,6 +16,7 @@
 
 mod accounts;
 mod acquire;
+mod activity;
 mod admission;
 mod after_cleaning;
 mod cleaning;

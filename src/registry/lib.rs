@@ -52,6 +52,7 @@ pub use id::{
     AccountId, AgentId, ClientId, ClusterId, Identity, JobId, PoolId, ReceiptDigest, ReplicaId, RequestId, Revision,
     SecretHash, SessionId, Token, WaiterId, WorkerId,
 };
+pub use model::activity::JobTotals;
 pub use model::handover::Handover;
 pub use outcome::Outcome;
 pub use refusal::{Refusal, RefusalCode};

@@ -216,6 +216,9 @@ pub(crate) const MEASURED_HOST_LEVEL: u32 = 7;
 /// The feature level from which an operator's hold ends with a managed host's machine, and a host's failed start
 /// includes the error of the failed check.
 pub const HOST_FAILURES_LEVEL: u32 = 7;
+/// The feature level from which a pool records the jobs that it turns away, how its jobs end, and why its last worker
+/// retired.
+pub(crate) const POOL_ACTIVITY_LEVEL: u32 = 7;
 /// The number of removed workers and unclaimed resources whose obligations are kept. Each takes a few hundred bytes.
 pub(crate) const INHERITANCES_MAX: usize = if cfg!(test) { 3 } else { 100_000 };
 /// The maximum number of unread results of detached jobs that are recorded for a host. Every heartbeat lists them, and

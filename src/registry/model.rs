@@ -1,6 +1,7 @@
 //! The records that the registry keeps, such as workers, pools and leases, and the rules that belong to each of them.
 
 pub mod account;
+pub(crate) mod activity;
 pub mod agent;
 pub mod failure_policy;
 pub mod group;

@@ -6,20 +6,22 @@
 //!
 //! # Invariants
 //!
-//! * The work per pool grows with its waiting selectors, label sets, agents, job keys and former holders, but not with
+//! * The work per pool grows with its waiting requests, label sets, agents, job keys and former holders, but not with
 //!   its workers.
 
 mod agent_settings;
+mod verdict;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::id::{AgentId, PoolId, WorkerId};
 use crate::model::worker::{AuditInfo, MaintenanceReason, Worker, WorkerState};
-use crate::scheduling::queue::count_in_service;
 use crate::scheduling::waiter::WaitKey;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
+
+pub use verdict::{PoolStatus, PoolVerdict};
 
 /// How long a worker may stay out of service by operator action before it is reported as possibly forgotten.
 const FORGOTTEN_WORKER_DELAY: Millis = Millis::hours(24);
@@ -60,7 +62,7 @@ impl OutOfServiceReason {
 /// The kind of problem that needs an operator's attention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NeedKind {
-    /// Acquire requests are waiting, and the pool has no spare worker.
+    /// Acquire requests wait for longer than `hosts.max_wait`, or give up, because the workers are in use.
     PoolTooSmall,
     /// Acquire requests are waiting for more matching workers than are in service.
     WaitsInVain,
@@ -93,6 +95,8 @@ pub enum NeedKind {
     ResourceShared,
     /// A worker stays in its pool, although its agent's settings name another.
     PoolChangePending,
+    /// The pool has no worker in service, and was not scaled to zero on purpose or has jobs that it does not serve.
+    NoWorkers,
 }
 
 /// Additional details about a problem.
@@ -142,7 +146,7 @@ impl Need {
         let kind = match self.kind {
             // These rank highest, because they are the reason why jobs wait.
             NeedKind::PoolOutage | NeedKind::HostsFailing | NeedKind::HostsAwaitAdoption => 8,
-            NeedKind::PoolTooSmall => 7,
+            NeedKind::NoWorkers | NeedKind::PoolTooSmall => 7,
             NeedKind::WaitsInVain => 6,
             NeedKind::AgentSilent | NeedKind::WorkersRefused | NeedKind::AgentUnreachable => 5,
             NeedKind::ProbeSuspended | NeedKind::ResourceShared => 4,
@@ -157,9 +161,12 @@ impl Need {
 impl State {
     /// Returns the problems in a pool that need an operator's attention.
     pub fn needs_of(&self, pool: &PoolId) -> Vec<Need> {
-        let mut found = self.waiting_job_problems(pool);
-        found.extend(self.host_problems(pool));
-        found.extend(self.handover_problem(pool));
+        self.pool_verdict(pool, self.log_time()).map(|verdict| verdict.needs).unwrap_or_default()
+    }
+
+    /// Returns the problems with a pool's workers, probes and job keys.
+    fn worker_problems(&self, pool: &PoolId) -> Vec<Need> {
+        let mut found = Vec::from_iter(self.handover_problem(pool));
 
         let need = |kind, subject: &Arc<str>, count, since| Need {
             kind,
@@ -213,65 +220,6 @@ impl State {
             count: waiting.len() as u64,
             since: waiting.keys().filter_map(|id| self.workers.get(id)).map(|worker| worker.entered.at).min(),
         })
-    }
-
-    /// Returns the problems that keep a pool's jobs waiting: the pool is too small, or too few workers match a request.
-    /// Identical requests are reported together under the one at the front of their queue. Jobs that a starting host
-    /// can serve are left out.
-    fn waiting_job_problems(&self, pool: &PoolId) -> Vec<Need> {
-        let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
-        let mut found = Vec::new();
-        let mut served = 0;
-        let mut first = None::<LogTime>;
-        for ((key, several), queue) in &index.wait_queues {
-            let Some(waiter) = queue.waiters.first().and_then(|(_, id)| self.waiters.get(id)) else { continue };
-            if key.0.is_none() && self.starting_hosts(pool, &key.1) > 0 {
-                continue;
-            }
-
-            let count = queue.waiters.len() as u64;
-            let wanted = u64::from(*several);
-            if count_in_service(&self.matching_worker_counts(pool, index, key, queue)) >= wanted {
-                // More workers would not help jobs that wait for a named worker, are preemptible or are held back by a
-                // limit.
-                let share = self.index.shares.get(pool);
-                let open = share.map(|share| share.eligible_waiters(index, &(key.clone(), *several)));
-                let (count, waiter) = match open {
-                    Some((count, first)) => (count, first.and_then(|id| self.waiters.get(&id)).unwrap_or(waiter)),
-                    None => (count, waiter),
-                };
-                if key.0.is_none() && count > 0 {
-                    served += count;
-                    first = Some(first.map_or(waiter.queued_at, |first| first.min(waiter.queued_at)));
-                }
-            } else if found.len() < MAX_LISTED_PROBLEMS {
-                found.push(Need {
-                    kind: NeedKind::WaitsInVain,
-                    pool: pool.clone(),
-                    subject: waiter.job.0.clone(),
-                    detail: Detail::Wanted(key.clone(), wanted),
-                    worker: None,
-                    count,
-                    since: Some(waiter.queued_at),
-                });
-            }
-        }
-
-        // A free worker that matches an eligible waiter is reserved for a multi-worker acquire, so it is not spare.
-        let mut free_classes = index.best_free.values().map(|class| &index.classes[class]);
-        let has_spare = free_classes.any(|class| class.wait_keys.iter().all(|key| index.first_in_turn(key).is_none()));
-        if served > 0 && !has_spare {
-            found.push(Need {
-                kind: NeedKind::PoolTooSmall,
-                pool: pool.clone(),
-                subject: Arc::from(""),
-                detail: Detail::Nothing,
-                worker: None,
-                count: served,
-                since: first,
-            });
-        }
-        found
     }
 
     /// Builds the problem report for a group of workers that are out of service for the same reason.

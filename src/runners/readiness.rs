@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use remuda_client::{CallOptions, Client};
-use remuda_wire::v1::GetPoolStatsRequest;
+use remuda_wire::v1::{GetPoolStatsRequest, GetPoolStatsResponse};
 
 /// How long a readiness check waits for the cluster. This is long enough to outlast a leader election.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,18 +40,24 @@ impl Readiness {
         }
         let request = GetPoolStatsRequest { name: pool.to_owned(), ..Default::default() };
         match client.request_with(CallOptions::once(CLUSTER_TIMEOUT), request).await {
-            Ok(response) => {
-                let stats = response.answer.stats.unwrap_or_default();
-                let workers = stats.workers.unwrap_or_default();
-                // An autoscaler may keep the pool empty for as long as no job waits.
-                let is_scaled_to_zero = workers.ready + workers.maintenance + workers.lost + stats.waiting == 0;
-                // A worker that stays Ready is cordoned, so it does not count.
-                if workers.available + workers.busy + workers.cleaning == 0 && !is_scaled_to_zero {
-                    problems.push("[-]pool has no worker in service\n");
-                }
-            }
+            Ok(response) if is_unable(&response.answer) => problems.push("[-]pool has no worker in service\n"),
+            Ok(_) => {}
             Err(_) => problems.push("[-]pool cannot be read from the cluster\n"),
         }
         problems
     }
+}
+
+/// Returns `true` if no job can start in the pool.
+fn is_unable(response: &GetPoolStatsResponse) -> bool {
+    if let Some(verdict) = &response.verdict {
+        return verdict.status == "UNABLE";
+    }
+
+    // Replicas before release 0.5.0 send no verdict.
+    response.stats.as_ref().is_some_and(|stats| {
+        let workers = stats.workers.unwrap_or_default();
+        let is_scaled_to_zero = workers.ready + workers.maintenance + workers.lost + stats.waiting == 0;
+        workers.available + workers.busy + workers.cleaning == 0 && !is_scaled_to_zero
+    })
 }

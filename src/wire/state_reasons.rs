@@ -252,8 +252,12 @@ state_reasons! {
              `remuda pool unfence`."
     }
     NEEDS need NeedKind "of a problem that needs attention" {
+        NoWorkers NO_WORKERS
+            "No job can start, because none of the pool's workers is in service."
+            "`remuda worker list` shows the workers. Resume or uncordon them, or start agents with new workers. Delete \
+             the pool if it is no longer needed."
         PoolTooSmall POOL_TOO_SMALL
-            "Jobs are waiting, and the pool has no free workers."
+            "Jobs wait for longer than the pool's hosts.max_wait, or give up waiting, because the workers are in use."
             "Add workers, or look for leases that last too long with `remuda worker list`."
         WaitsInVain WAITS_IN_VAIN
             "Jobs can never start: no worker in service has the name or labels that they want, or they need more \

@@ -201,7 +201,7 @@ def test_browsers_that_translate_leave_commands_alone(console):
 
 def test_reserved_and_lease_only_workers_are_described(browser, new_cluster):
     cluster = new_cluster(workers=0)
-    cluster.run("pool", "create", "db")
+    cluster.run("pool", "create", "db", "--set", "hosts.max_wait=1s")
     settings = (
         f"endpoints = {cluster.endpoints}\nstate_dir = '{cluster.directory}/db'\nlisten = '127.0.0.1:0'\ncommands = false\n"
         "[[workers]]\npool = 'db'\nname = 'db'\ncount = 2\n"
@@ -213,7 +213,7 @@ def test_reserved_and_lease_only_workers_are_described(browser, new_cluster):
     console = browser.tab(cluster.console)
     try:
         console.go("#/")
-        console.shows("db has too few workers for the waiting jobs.")
+        console.shows("db has too few workers.")
         cluster.start(*acquire, "--job", "single", "--", "true")
         console.go("#/jobs")
         console.shows("The free workers are reserved for a job that needs several.")

@@ -62,15 +62,15 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
 
 
 def test_the_pool_that_needs_two_more_workers_is_named(cluster, console):
-    cluster.run("pool", "create", "small")
+    cluster.run("pool", "create", "small", "--set", "hosts.max_wait=1s")
     cluster.agent("small-1", pool="small")
     cluster.until("small/small-1", "AVAILABLE")
     jobs = [cluster.job(f"build-{number}", "sleep", "600", pool="small") for number in range(3)]
     console.go("#/")
-    console.shows("small is out of workers.")
+    console.shows("small has too few workers.")
     console.shows("small has no worker to spare. 2 jobs wait")
     cluster.agent("small-2", "small-3", pool="small")
-    console.hides("small is out of workers.")
+    console.hides("small has too few workers.")
     for job in jobs:
         job.terminate()
         job.wait(60)

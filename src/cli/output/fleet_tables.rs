@@ -6,7 +6,8 @@
 use remuda_wire::v1;
 
 use crate::output::formatting::{
-    format_duration, format_start_time, format_table, format_time, format_worker_state, short_name,
+    format_duration, format_rough_duration, format_start_time, format_table, format_time, format_worker_state,
+    short_name,
 };
 use crate::output::tables::{Tabular, format_event};
 use crate::output::{handover, terminal, waiting};
@@ -100,10 +101,21 @@ impl Tabular for v1::ListNeedsResponse {
     }
 
     fn format_for_terminal(&self) -> String {
-        if self.needs.is_empty() {
-            return "Nothing needs attention.".to_owned();
+        let row = |verdict: &v1::PoolVerdict| {
+            let wait = verdict.oldest_wait.map(|wait| format_rough_duration(Some(wait))).unwrap_or_default();
+            vec![short_name(&verdict.pool), verdict.status.clone(), verdict.reason.clone(), wait]
+        };
+
+        let mut sections = Vec::new();
+        if !self.verdicts.is_empty() {
+            sections.push(format_table(&["POOL", "STATUS", "REASON", "OLDEST WAIT"], self.verdicts.iter().map(row)));
         }
-        format!("{}\n\nRun `remuda explain KIND` to see what to do.", self.table())
+        if self.needs.is_empty() {
+            sections.push("Nothing needs attention.".to_owned());
+        } else {
+            sections.extend([self.table(), "Run `remuda explain KIND` to see what to do.".to_owned()]);
+        }
+        sections.join("\n\n")
     }
 }
 

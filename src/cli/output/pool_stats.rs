@@ -1,6 +1,6 @@
 //! The output of `remuda pool stats`: a pool's counters, its shortage or surplus of workers, and usage per team.
 
-use remuda_wire::v1;
+use remuda_wire::{state_reasons, v1};
 
 use crate::output::formatting::{self, format_duration, format_rough_duration, format_table, key_value_list};
 use crate::output::tables::{Tabular, format_worker_counts};
@@ -20,11 +20,13 @@ impl Tabular for v1::GetPoolStatsResponse {
             format_duration(s.return_p99),
             format_duration(s.return_max)
         );
+        let status = self.verdict.as_ref().map(|verdict| state_reasons::with(&verdict.status, &verdict.reason));
         let made_way = s.teams.iter().map(|team| team.made_way).sum::<u64>();
         let idle = |host: &v1::IdleHost| format!("{} (no job for {})", host.host, format_rough_duration(host.idle_for));
 
         let summary = key_value_list(vec![
             ("pool", s.pool.clone()),
+            ("status", status.unwrap_or_default()),
             ("workers", format_worker_counts(s.workers.as_ref())),
             ("waiting", s.waiting.to_string()),
             ("return success", format_rate(s.return_success_permille, ended, "ended returns")),

@@ -65,6 +65,7 @@ impl Entry<'_> {
         let free =
             if pending || held_back.is_some() { None } else { self.choose_workers(acquire, count, requester, &spec) };
         if let Some(workers) = free {
+            self.record_immediate_grant(&acquire.pool);
             // The outcome of a multi-worker acquire is kept for a fixed time, rather than until its leases are renewed.
             let mark = mark.filter(|_| count == 1);
             let mut grants = workers.iter().map(|worker| {
@@ -178,6 +179,7 @@ impl Entry<'_> {
     pub(super) fn expire_waiter(&mut self, id: WaiterId) -> Result<Outcome, Refusal> {
         let waiter = self.state.waiters.get(&id).ok_or(Refusal::WaiterNotFound { waiter: id })?;
         self.check_deadline_passed(waiter.expires_at)?;
+        self.record_expired_wait(id);
         self.end_waiter_and_free_reserved(id, WaiterEndReason::Expired);
         Ok(Outcome::WaiterEnded { waiter: id })
     }

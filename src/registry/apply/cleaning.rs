@@ -108,6 +108,7 @@ impl Entry<'_> {
         self.state.cold.begin_return(id, run);
         if let Some(job) = &begin.ended_job {
             self.state.cold.write_ended_job(&mut self.state.pending, run, job);
+            self.count_ended_job(&id.pool, &job.end);
         }
         if begin.epoch.is_some() {
             self.state.statistics.edit(&id.pool).expect("every pool has statistics").returns_begun += 1;

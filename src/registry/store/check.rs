@@ -44,6 +44,9 @@ impl State {
             let fits = self.workers.get(id).is_some() && visits.len() <= limits::VISITS_PER_WORKER_MAX;
             ensure(fits, || format!("{id} has too many visits or is not a worker"))?;
         }
+        for (pool, _) in self.activity.iter() {
+            ensure(self.pools.get(pool).is_some(), || format!("unknown pool {pool} has a record of activity"))?;
+        }
 
         self.check_handovers()?;
         self.check_tokens_unique()?;

@@ -141,6 +141,8 @@ impl StateLoader {
             load_table_row(&mut state.host_statuses, parts.text().map(PoolId).zip(parts.text()), row)
         } else if is(Tag::ControllerSeen) {
             load_table_row(&mut state.controllers_seen, parts.text().map(PoolId), row)
+        } else if is(Tag::PoolActivity) {
+            load_table_row(&mut state.activity, parts.text().map(PoolId), row)
         } else if is(Tag::Fleet) {
             load_table_row(&mut state.fleets, parts.text().map(PoolId), row)
         } else {

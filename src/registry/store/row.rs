@@ -122,6 +122,8 @@ pub enum Table {
     ControllerSeen = 40,
     /// The obligations of removed workers and of resources that no worker stands for, by their names.
     Inheritance = 41,
+    /// What each pool remembers about jobs and workers that have left it.
+    PoolActivity = 42,
 }
 
 /// The stored record of a return, which is the cleaning of a worker for reuse. It is written when the return ends, and

@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use crate::id::{AccountId, AgentId, ClientId, PoolId, Revision, SecretHash, Token, WaiterId, WorkerId};
 use crate::model::account::Account;
+use crate::model::activity::PoolActivity;
 use crate::model::agent::Agent;
 use crate::model::failure_policy::{FailedCheck, JobKey, JobKeyId, JobResults, PoolChecks};
 use crate::model::group::{ClusterState, Mark};
@@ -58,7 +59,8 @@ macro_rules! each_table {
         each_table!($state, $method $arguments:
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts
             teams warm visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders
-            next_annotations hosts fleets moved_resources restored_at host_statuses controllers_seen inheritances)
+            next_annotations hosts fleets moved_resources restored_at host_statuses controllers_seen inheritances
+            activity)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -121,6 +123,7 @@ pub struct State {
     pub(crate) fleets: Table<PoolId, Fleet>,
     pub(crate) host_statuses: Table<HostId, HostStatus>,
     pub(crate) controllers_seen: Table<PoolId, LogTime>,
+    pub(crate) activity: Table<PoolId, PoolActivity>,
     /// The pools with fair sharing whose queues must be checked again, because the current command may have unblocked a
     /// request. Empty between commands.
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
@@ -201,6 +204,7 @@ impl Default for State {
             fleets: Table::new(Tag::Fleet),
             host_statuses: Table::new(Tag::HostStatus),
             controllers_seen: Table::new(Tag::ControllerSeen),
+            activity: Table::new(Tag::PoolActivity),
             pools_to_serve: BTreeSet::new(),
             cold: HistoryRows::default(),
             index: Index::default(),

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use remuda_registry::PoolId;
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::needs::need_to_proto;
+use remuda_wire::convert::needs::{need_to_proto, pool_verdict_to_proto};
 use remuda_wire::v1;
 
 use super::validate_read_options;
@@ -48,20 +48,26 @@ pub(super) async fn list_operator_problems(
         needs
     });
     // Lock the state separately for each pool, so that entries can be applied in between.
+    let mut verdicts = Vec::new();
     for pool in &pools {
-        needs.extend(replica.node.read(|state| {
-            let found = state.needs_of(pool);
-            found.iter().map(|need| need_to_proto(state, need)).collect::<Vec<_>>()
-        }));
+        replica.node.read(|state| {
+            let Some(verdict) = state.pool_verdict(pool, replica.node.log_time(state)) else { return };
+            needs.extend(verdict.needs.iter().map(|need| need_to_proto(state, need)));
+            verdicts.push((verdict.status, pool_verdict_to_proto(pool, &verdict)));
+        });
     }
-    Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs: select_most_harmful(needs) })
+
+    let mut room = MessageBudget::default();
+    let needs = select_most_harmful(needs, &mut room);
+    verdicts.sort_by_key(|(status, _)| Reverse(*status));
+    let verdicts = verdicts.into_iter().map(|(_, verdict)| verdict).take_while(|it| room.try_reserve(it)).collect();
+    Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs, verdicts })
 }
 
 /// Returns as many of the problems needing an operator's attention as fit into one response, most harmful first.
 /// Equally harmful ones keep their order.
-fn select_most_harmful(mut needs: Vec<v1::Need>) -> Vec<v1::Need> {
+fn select_most_harmful(mut needs: Vec<v1::Need>, room: &mut MessageBudget) -> Vec<v1::Need> {
     needs.sort_by_key(|need| Reverse(need.harm));
-    let mut room = MessageBudget::default();
     needs.into_iter().take(MAX_LISTED_PROBLEMS).take_while(|need| room.try_reserve(need)).collect()
 }
 
@@ -74,7 +80,8 @@ mod tests {
     fn lists_the_most_harmful_needs_that_fit_in_a_message() {
         let needs = |count: u32, detail: usize| {
             let need = |harm| v1::Need { harm, detail: "x".repeat(detail), ..Default::default() };
-            select_most_harmful((0..count).map(need).collect()).into_iter().map(|need| need.harm).collect::<Vec<_>>()
+            let selected = select_most_harmful((0..count).map(need).collect(), &mut MessageBudget::default());
+            selected.into_iter().map(|need| need.harm).collect::<Vec<_>>()
         };
         assert_eq!(needs(3, 1), [2, 1, 0]);
         assert_eq!(needs(2_000, 1), (1_000..2_000).rev().collect::<Vec<_>>());

@@ -12,6 +12,7 @@ use remuda_registry::pool::PoolSpec;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, Table};
 use remuda_registry::{Command, Outcome, PoolId, Request as Proposal, RequestMark, Revision};
+use remuda_wire::convert::needs::pool_verdict_to_proto;
 use remuda_wire::convert::pool::{
     Update, create_pool_from_proto, delete_pool_from_proto, pool_to_proto, update_pool_from_proto,
     worker_counts_to_proto,
@@ -319,12 +320,19 @@ impl PoolService {
     ) -> Result<v1::GetPoolStatsResponse, Failure> {
         let pool = validate_pool_read_request(&request.name, request.read.as_ref())?;
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
-        let (stats, shown) = self.replica.node.read(|state| (pool_stats(state, &pool), state.revision()));
+        let (stats, verdict, shown) = self.replica.node.read(|state| {
+            let verdict = state.pool_verdict(&pool, self.replica.node.log_time(state));
+            (pool_stats(state, &pool), verdict.map(|verdict| pool_verdict_to_proto(&pool, &verdict)), state.revision())
+        });
         let mut stats = stats.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;
         if request.capacity {
             super::queue::add_capacity_stats(&self.replica, &pool, &mut stats).await;
         }
-        Ok(v1::GetPoolStatsResponse { header: Some(self.replica.read_header(point, shown)?), stats: Some(stats) })
+        Ok(v1::GetPoolStatsResponse {
+            header: Some(self.replica.read_header(point, shown)?),
+            stats: Some(stats),
+            verdict,
+        })
     }
 }
 

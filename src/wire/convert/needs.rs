@@ -1,12 +1,12 @@
 //! Converts problems that need an operator's attention to their protobuf form.
 
 use prost_types::Timestamp;
-use remuda_registry::State;
-use remuda_registry::needs::{Detail, Need};
+use remuda_registry::needs::{Detail, Need, PoolVerdict};
 use remuda_registry::waiter::WaitKey;
+use remuda_registry::{PoolId, State};
 
-use super::timestamp;
 use super::worker::maintenance_reason_to_proto;
+use super::{duration, timestamp};
 use crate::{name, state_reasons, v1};
 
 /// Describes the workers that a job is waiting for, such as `w-1`, `gpu=h100` or `os=linux, 3 at once`. Returns an
@@ -51,6 +51,16 @@ pub fn need_to_proto(state: &State, need: &Need) -> v1::Need {
         since: need.since.and_then(|since| timestamp(state.wall_ms(since))),
         until,
         leased_worker,
+    }
+}
+
+/// Converts a pool's verdict to protobuf, without its list of problems.
+pub fn pool_verdict_to_proto(pool: &PoolId, verdict: &PoolVerdict) -> v1::PoolVerdict {
+    v1::PoolVerdict {
+        pool: name::pool_name(pool),
+        status: verdict.status.name().to_owned(),
+        reason: verdict.reason().as_ref().map(state_reasons::need).unwrap_or_default().to_owned(),
+        oldest_wait: verdict.oldest_wait.map(duration),
     }
 }
 

@@ -311,7 +311,10 @@ fn a_host_joins_although_the_providers_response_was_lost() {
 fn a_waiting_job_needs_no_attention_while_a_matching_host_starts() {
     let mut group = managed_pool(1);
     group.ok(acquire("waiting", Millis::mins(30)));
-    assert_eq!(group.need_kinds(), [NeedKind::WaitsInVain]);
+    assert_eq!(group.need_kinds(), [], "the controller has time to react");
+    group.wait(Millis::mins(5));
+    group.manage(HostAction::CheckIn).unwrap();
+    assert_eq!(group.need_kinds(), [NeedKind::WaitsInVain, NeedKind::NoWorkers]);
     group.add_host();
     assert_eq!((group.state.starting_hosts(&"ci".into(), &Selector::default()), group.need_kinds()), (1, vec![]));
 }

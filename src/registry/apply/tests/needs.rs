@@ -4,7 +4,7 @@ use super::{Group, acquire, worker};
 use crate::command::{Command, Operation};
 use crate::id::PoolId;
 use crate::model::lease::JobOutcome;
-use crate::needs::{Detail, Need, NeedKind};
+use crate::needs::{Detail, Need, NeedKind, PoolStatus};
 use crate::scheduling::selector::{Condition, Requirement, Selector};
 use crate::time::{LogTime, Millis};
 
@@ -16,9 +16,72 @@ fn counted(group: &Group) -> Vec<(NeedKind, u64)> {
     needs(group).iter().map(|need| (need.kind, need.count)).collect()
 }
 
+fn status(group: &Group) -> PoolStatus {
+    group.state.pool_verdict(&"ci".into(), group.state.log_time()).expect("the pool exists").status
+}
+
+/// Returns a pool of two workers that counts every wait as too long.
+fn impatient_pool() -> Group {
+    let mut group = Group::with_workers();
+    let mut spec = crate::pool::PoolSpec::clone(&group.state.pool(&"ci".into()).expect("the pool exists").spec);
+    spec.hosts.max_wait = Millis(0);
+    group.ok(Command::UpdatePool { pool: "ci".into(), spec: spec.into(), etag: None, actor: "me".into() });
+    group
+}
+
+#[test]
+fn queue_needs_attention_only_after_max_wait() {
+    let mut group = Group::with_workers();
+    assert_eq!(status(&group), PoolStatus::Serving);
+    group.acquire("j1");
+    group.acquire("j2");
+    group.ok(acquire("j3", Millis::mins(30)));
+
+    let queued_at = group.state.log_time();
+    for (waited, expected) in [(Millis(299_999), PoolStatus::Busy), (Millis::mins(5), PoolStatus::Degraded)] {
+        let verdict = group.state.pool_verdict(&"ci".into(), queued_at + waited).expect("the pool exists");
+        assert_eq!((verdict.status, verdict.oldest_wait), (expected, Some(waited)));
+    }
+}
+
+#[test]
+fn job_that_gave_up_is_reported_until_another_gets_a_worker_at_once() {
+    let mut group = Group::with_workers();
+    let (first, epoch) = group.acquire("j1");
+    group.acquire("j2");
+    group.ok(acquire("j3", Millis::secs(1)));
+    group.wait(Millis::secs(20));
+    assert_eq!(counted(&group), [(NeedKind::PoolTooSmall, 1)]);
+
+    let later = group.state.pool_verdict(&"ci".into(), group.state.log_time() + Millis::mins(15));
+    assert_eq!(later.map(|verdict| (verdict.status, verdict.oldest_wait)), Some((PoolStatus::Busy, None)));
+
+    group.return_worker(&first, epoch, JobOutcome::Success).expect("the lease is still held");
+    group.report(&first.name);
+    assert_eq!(status(&group), PoolStatus::Serving);
+    group.acquire("j4");
+    assert_eq!(status(&group), PoolStatus::Busy);
+}
+
+#[test]
+fn pool_that_used_up_its_workers_stays_unable_after_their_records_are_gone() {
+    let mut group = Group::with_workers();
+    let session = group.row("w1").session.expect("the worker has an agent session");
+    for job in ["j1", "j2"] {
+        let (leased, epoch) = group.acquire(job);
+        group.return_worker(&leased, epoch, JobOutcome::DoNotReuse).expect("the lease is still held");
+        group.report(&leased.name);
+    }
+    assert_eq!((status(&group), counted(&group)), (PoolStatus::Unable, vec![(NeedKind::NoWorkers, 2)]));
+
+    group.ok(Command::EndSession { session });
+    group.wait(Millis::hours(24 * 40));
+    assert_eq!((status(&group), counted(&group)), (PoolStatus::Unable, vec![(NeedKind::NoWorkers, 0)]));
+}
+
 #[test]
 fn waiting_jobs_are_reported_as_small_pool_or_unsatisfiable() {
-    let mut group = Group::with_workers();
+    let mut group = impatient_pool();
     group.acquire("j1");
     group.acquire("j2");
     assert!(needs(&group).is_empty(), "a pool that is in use is not too small");
@@ -40,7 +103,7 @@ fn waiting_jobs_are_reported_as_small_pool_or_unsatisfiable() {
 
 #[test]
 fn acquire_for_too_many_or_unknown_workers_is_unsatisfiable() {
-    let mut group = Group::with_workers();
+    let mut group = impatient_pool();
     let wanting = |job: &str, count: u32| {
         let Command::AcquireWorker(acquire) = acquire(job, Millis::mins(30)) else { unreachable!("it is an acquire") };
         Command::AcquireWorkers { acquire, count }
@@ -77,6 +140,6 @@ fn cordoned_worker_is_reported_after_a_day() {
     assert!(matches!(&found[0].detail, Detail::Ordered(audit) if &*audit.reason == "because"), "{found:?}");
     let session = group.row("w1").session.expect("the worker has an agent session");
     group.ok(Command::EndSession { session });
-    assert_eq!(counted(&group), [(NeedKind::AgentSilent, 2)]);
-    assert_eq!(&*needs(&group)[0].subject, "a");
+    assert_eq!(counted(&group), [(NeedKind::NoWorkers, 2), (NeedKind::AgentSilent, 2)]);
+    assert_eq!(&*needs(&group)[1].subject, "a");
 }

@@ -281,16 +281,13 @@ impl FairShareIndex {
         pool.first_in_turn(key).is_some() && lane.waiters.first_members().any(|((place, _), of)| !is_held(place, of))
     }
 
-    /// Returns the number of a queue's requests that are neither preemptible nor blocked by a limit, and the first of
+    /// Returns the number of a queue's requests that are neither preemptible nor blocked by a limit, and the oldest of
     /// them.
     pub(crate) fn eligible_waiters(&self, pool: &PoolIndex, key: &QueueKey) -> (u64, Option<WaiterId>) {
         let all = self.lanes[key][0].waiters.members();
         let open =
             all.filter(|((place, _), counters)| self.blocking_limit(pool, counters, key.1, (false, *place)).is_none());
-        let (count, first) = open.fold((0, None), |(count, first): (u64, Option<Place>), ((place, _), _)| {
-            (count + 1, first.into_iter().chain([place]).min())
-        });
-        (count, first.map(|(_, id)| id))
+        open.fold((0, None), |(count, oldest), (((_, id), _), _)| (count + 1, oldest.into_iter().chain([id]).min()))
     }
 
     /// Chooses the request that gets a worker under fair sharing, and returns its sort key. `keys` are the competing

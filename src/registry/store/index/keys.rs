@@ -16,6 +16,7 @@ pub(crate) struct WorkerIndexKeys {
     pub(super) offer: Option<Offer>,
     pub(super) idle: Option<LogTime>,
     pub(super) idle_checking: bool,
+    pub(super) retrying: bool,
     pub(super) frozen: Option<u64>,
     /// The additional index keys of a worker that has failures or is out of service, or `None` for most workers.
     pub(super) rare: Option<Box<FailureIndexKeys>>,
@@ -52,6 +53,7 @@ impl WorkerIndexKeys {
             offer,
             idle,
             idle_checking: cleaning.is_some_and(|cleaning| cleaning.cause == Cause::IdleCheck),
+            retrying: cleaning.is_some_and(|cleaning| cleaning.cause == Cause::Retry),
             frozen: cleaning.map(|cleaning| cleaning.generation),
             rare: if is_in_service_without_failures(worker) { None } else { FailureIndexKeys::from_worker(worker) },
         }

@@ -37,6 +37,8 @@ pub(crate) struct PoolIndex {
     pub(crate) idle: BTreeSet<(LogTime, WorkerId)>,
     /// The number of workers that are being cleaned and checked again because they were idle for a long time.
     pub(crate) idle_checking: u64,
+    /// The number of workers that have left Maintenance only to be cleaned and checked again automatically.
+    pub(crate) retrying: u64,
     /// The number of workers that each probe or step sent to Maintenance, by the time slot of their latest failure.
     pub(crate) strikes: BTreeMap<Culprit, BTreeMap<u64, u64>>,
     /// The connected workers that are in Maintenance only because of one probe, by probe name.
@@ -98,6 +100,7 @@ impl PoolIndex {
             self.idle.remove(&(at, id.clone()));
         }
         self.idle_checking -= u64::from(keys.idle_checking);
+        self.retrying -= u64::from(keys.retrying);
         if let Some(generation) = keys.frozen {
             let runs = self.frozen.get_mut(&generation).expect("every open run is counted");
             *runs -= 1;
@@ -176,6 +179,7 @@ impl PoolIndex {
     pub(super) fn add_to_counters(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
         self.counts[keys.kind as usize] += 1;
         self.idle_checking += u64::from(keys.idle_checking);
+        self.retrying += u64::from(keys.retrying);
         if let Some(generation) = keys.frozen {
             *self.frozen.entry(generation).or_default() += 1;
         }
@@ -206,6 +210,12 @@ impl PoolIndex {
     pub(crate) fn idle_check_capacity(&self) -> u64 {
         let limit = (self.non_retired_count() * limits::IDLE_CHECK_PERMILLE_MAX as u64 / 1_000).max(1);
         limit.saturating_sub(self.idle_checking)
+    }
+
+    /// Returns the number of workers in service, without those that are being retried. A broken pool would otherwise
+    /// seem to recover during each retry.
+    pub(crate) fn working_count(&self) -> u64 {
+        count_in_service(&self.counts) - self.retrying
     }
 
     /// Returns the number of workers that are not Retired.

@@ -34,6 +34,7 @@ impl State {
         self.job_results.remove(id);
         self.fleets.remove(id);
         self.controllers_seen.remove(id);
+        self.activity.remove(id);
         self.index.shares.remove(id);
         self.forget_usage(id);
         self.selector_cache.remove(id);

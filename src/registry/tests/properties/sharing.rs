@@ -216,7 +216,8 @@ fn jobs_held_by_a_limit_do_not_block_others() {
     let [(_, standing)] = farm.standings(&held[2..3]).try_into().expect("the request is queued");
     let limit = standing.held_back_by.expect("a limit holds the job back");
     assert_eq!((limit.to_string(), standing.expected), ("at most 2 workers for group=a".to_owned(), None));
-    assert!(farm.state.needs_of(&pool()).iter().all(|need| need.kind != NeedKind::PoolTooSmall));
+    let verdict = farm.state.pool_verdict(&pool(), farm.state.log_time() + Millis::hours(1)).expect("the pool exists");
+    assert!(!verdict.has(NeedKind::PoolTooSmall));
     let refused = farm.run(farm.acquire(held[5], Millis(0)));
     assert!(matches!(refused, Err(Refusal::LimitReached { .. })), "{refused:?}");
 }

@@ -191,6 +191,13 @@ export interface JobKey {
   fenced?: boolean;
 }
 
+export interface PoolVerdict {
+  pool: string;
+  status: string;
+  reason?: string;
+  oldestWait?: string;
+}
+
 export interface Need {
   kind: string;
   harm: number;

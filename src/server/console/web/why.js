@@ -255,12 +255,21 @@ export function describeNeed(need) {
   const ago = formatDuration(age(since));
   /** @type {Record<string, () => NeedSummary>} */
   const kinds = {
+    NO_WORKERS: () => ({
+      state: "MAINTENANCE",
+      subject: pool,
+      text: `has no worker in service: ${detail}.`,
+      href,
+      link: "See the pool",
+    }),
     POOL_TOO_SMALL: () => ({
       state: "MAINTENANCE",
       subject: pool,
-      text: `has no worker to spare. ${plural(count, "job waits", "jobs wait")}, the first for ${ago}.`,
+      text: detail
+        ? `has no worker to spare: ${detail}.`
+        : `has no worker to spare. ${plural(count, "job waits", "jobs wait")}, the first for ${ago}.`,
       href,
-      link: "See who waits",
+      link: detail ? "See the pool" : "See who waits",
     }),
     WAITS_IN_VAIN: () => ({
       state: "MAINTENANCE",

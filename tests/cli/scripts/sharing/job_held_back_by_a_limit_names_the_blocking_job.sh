@@ -26,7 +26,7 @@ remuda run --wait 1s --job-label env=prod -- echo ran 2>&1 | head -n 1
 #> error: no worker of pools/default became free within 1s: held back by a limit: at most 1 worker for env=prod
 remuda acquire --count 2 --job-label env=test 2>&1 | grep -m 1 -o 'must not.*'
 #> must not exceed the pool's limit: at most 1 worker for env=test
-remuda needs | grep POOL_TOO_SMALL
+remuda pool update default --set hosts.max_wait=0s > /dev/null; remuda needs | grep POOL_TOO_SMALL
 #> [exit 1]
 remuda stop deploy-1 > /dev/null; when_running deploy-2; field deploy-2 waited
 #> {}s: it was first in line; it took the last room in a limit: at most 1 worker for env=prod

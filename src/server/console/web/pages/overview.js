@@ -2,14 +2,15 @@
 import { call, STALE } from "../api.js";
 import { extremes, headroom, latency, strip, tally } from "../charts.js";
 import { h, refill } from "../dom.js";
-import { age, formatDuration, now, number, plural, poolId, resourceUrl, seconds, since } from "../format.js";
+import { formatDuration, now, number, plural, poolId, resourceUrl, seconds } from "../format.js";
 import { glyph, ORDER, parseCounts, STATES } from "../states.js";
-import { poll, state } from "../store.js";
+import { poll, staleness, state } from "../store.js";
 import { describeNeed } from "../why.js";
 
 /**
  * @typedef {import("../types.d.ts").Minute} Minute
  * @typedef {import("../types.d.ts").Pool} Pool
+ * @typedef {import("../types.d.ts").PoolVerdict} PoolVerdict
  * @typedef {import("../types.d.ts").Need} Need
  * @typedef {import("../types.d.ts").HealthCheck} HealthCheck
  * @typedef {import("../charts.js").Measure} Measure
@@ -19,8 +20,14 @@ import { describeNeed } from "../why.js";
 const [MAX_NEEDS, MAX_POOLS] = [6, 40];
 const [NEEDS_MS, MINUTES_MS] = [3000, 30_000];
 const MINUTE_MS = 60_000;
-/** Matches the kinds of needs that are about waiting jobs. */
-const WAIT_KINDS = /^(POOL_TOO_SMALL|WAITS_IN_VAIN)$/;
+/** @type {Record<string, string>} */
+const STATUS_LABELS = {
+  SERVING: "Serving",
+  SCALED_TO_ZERO: "Scaled to zero",
+  BUSY: "Busy",
+  DEGRADED: "Degraded",
+  UNABLE: "Unable to serve",
+};
 
 /** @returns {import("../types.d.ts").Page} */
 function emptyPage() {
@@ -37,36 +44,28 @@ function emptyPage() {
   return { title: "Overview", element, changed };
 }
 
-/** Returns the ids of the pools whose workers are all Lost or in Maintenance, whether or not a job is waiting. */
-function deadPools() {
-  const dead = [...state.pools.values()].filter(({ workers }) => {
-    const inService = workers?.available || workers?.busy || workers?.cleaning || workers?.ready;
-    return !inService && (workers?.lost || workers?.maintenance);
-  });
-  return dead.map(({ name }) => poolId(name));
-}
-
 /**
- * Returns the page's heading, which names the pools that are out of workers.
- * @param {Need[]} needs @param {number} all the number of problems, including those of the cluster's checks
+ * Returns the page's heading, which names the pools that cannot run jobs or are too small.
+ * @param {PoolVerdict[]} verdicts @param {number} problems how many there are, including the cluster's checks
  */
-function headline(needs, all) {
-  const pools = (/** @type {Need[]} */ some) => [...new Set(some.map((need) => poolId(need.pool)))];
-  const waits = needs.filter(({ kind }) => WAIT_KINDS.test(kind));
-  // If a job without a selector can never start, its pool has no workers in service.
-  const starved = pools(waits.filter(({ kind, detail }) => kind === "POOL_TOO_SMALL" || !detail));
-  const short = [...new Set([...starved, ...deadPools()])];
-  if (!short.length) return all ? "No pool is out of workers." : "All is well.";
+function headline(verdicts, problems) {
+  const stale = staleness();
+  if (stale) return stale.why === "leader" ? "This replica has no leader." : "The pools' status is unknown.";
 
-  const last = short.length > 3 ? `${number(short.length - 2)} other pools` : short[2];
-  const who = last ? `${short.slice(0, 2).join(", ")} and ${last}` : short.join(" and ");
-  const served = short.length < state.pools.size && pools(waits).every((id) => short.includes(id));
-  const others = served ? " All other pools are served." : "";
-
-  // A pool can be short although workers are free, while they are reserved for a job that needs several.
-  const hasFree = short.every((id) => state.pools.get(`pools/${id}`)?.workers?.available);
-  if (hasFree) return `${who} ${short.length > 1 ? "have" : "has"} too few workers for the waiting jobs.${others}`;
-  return `${who} ${short.length > 1 ? "are" : "is"} out of workers.${others}`;
+  /** @param {PoolVerdict[]} some @param {string} singular @param {string} several */
+  const sentence = (some, singular, several) => {
+    const ids = some.map(({ pool }) => poolId(pool));
+    const last = ids.length > 3 ? `${number(ids.length - 2)} other pools` : ids[2];
+    const who = last ? `${ids.slice(0, 2).join(", ")} and ${last}` : ids.join(" and ");
+    return ids.length ? [`${who} ${ids.length > 1 ? several : singular}.`] : [];
+  };
+  const unable = verdicts.filter(({ status }) => status === "UNABLE");
+  const small = verdicts.filter(({ reason }) => reason === "POOL_TOO_SMALL");
+  const sentences = [
+    ...sentence(unable, "is out of workers", "are out of workers"),
+    ...sentence(small, "has too few workers", "have too few workers"),
+  ];
+  return sentences.join(" ") || (problems ? "No pool is out of workers." : "All is well.");
 }
 
 /** Formats the 90th percentile of a measure's per-minute values. @param {Minute[]} minutes @param {Measure} key */
@@ -97,10 +96,11 @@ function slowest(hours) {
 /**
  * Adds the pool's longest current wait to its per-minute statistics, which otherwise include only waits that have
  * ended.
- * @param {Minute[]} minutes @param {Need | undefined} need
+ * @param {Minute[]} minutes @param {PoolVerdict | undefined} verdict
  */
-function withWaiting(minutes, need) {
-  const since = Date.parse(need?.since ?? "");
+function withWaiting(minutes, verdict) {
+  if (!verdict?.oldestWait) return minutes;
+  const since = now() - seconds(verdict.oldestWait) * 1000;
   return minutes.map((minute) => {
     const waited = Math.min(now(), Date.parse(minute.at) + MINUTE_MS) - since;
     if (!(waited > 0)) return minute;
@@ -115,16 +115,21 @@ function row({ name, spec }) {
   const [workers, chart, free] = [h("td", { class: "workers" }), h("div", {}), h("p", {})];
   const wait = h("td", { class: "figure", "data-label": "Wait" });
   const returned = h("td", { class: "figure", "data-label": "Return" });
+  const status = h("small", {});
   const title = h(
     "th",
     { scope: "row" },
     h("a", { href: resourceUrl(name) }, poolId(name)),
+    status,
     h("small", {}, spec?.description),
   );
   const element = h("tr", {}, title, workers, h("td", { class: "room" }, h("div", {}, chart, free)), wait, returned);
   let [drawn, tallied] = [/** @type {Minute[] | null} */ (null), ""];
-  /** @param {Need[]} needs @param {Minute[]} minutes */
-  const fill = (needs, minutes) => {
+  /** @param {PoolVerdict | undefined} verdict @param {Minute[]} minutes */
+  const fill = (verdict, minutes) => {
+    status.textContent = verdict ? STATUS_LABELS[verdict.status] ?? verdict.status : "Status unknown";
+    status.classList.toggle("warm", Boolean(verdict?.reason));
+
     const { workers: now, waiting = 0 } = state.pools.get(name) ?? {};
     const counts = parseCounts(now);
     if (tallied !== tally(counts)) refill(workers, strip(counts), h("small", {}, tally(counts)));
@@ -137,9 +142,13 @@ function row({ name, spec }) {
       ? h("small", { class: "warm" }, `${number(waiting)} waiting`)
       : h("small", {}, minutes.length ? hour : "");
     refill(free, h("b", {}, number(counts.AVAILABLE)), " free", line);
-    const first = needs.find((need) => need.pool === name && WAIT_KINDS.test(need.kind));
-    if (waiting && first) refill(wait, h("b", { class: "warm" }, since(first.since)), h("small", {}, "first in line"));
-    else fillLatencyCell(wait, minutes, "acquireWaitP50", "acquireWaitP99");
+    if (waiting && verdict?.oldestWait) {
+      refill(
+        wait,
+        h("b", { class: "warm" }, formatDuration(seconds(verdict.oldestWait))),
+        h("small", {}, "oldest job"),
+      );
+    } else fillLatencyCell(wait, minutes, "acquireWaitP50", "acquireWaitP99");
     fillLatencyCell(returned, minutes, "returnP50", "returnP99");
   };
   return { element, fill };
@@ -189,6 +198,7 @@ function needsList() {
     );
     refill(list, items);
     heading.textContent = needs.length ? "Needs attention" : "Nothing needs attention";
+    heading.hidden = !needs.length && Boolean(staleness());
     more.hidden = needs.length <= shown;
     more.textContent = `${needs.length - MAX_NEEDS} more`;
   };
@@ -221,6 +231,8 @@ export async function overview() {
   let [needs, checks, maxPools] = [/** @type {Need[]} */ ([]), /** @type {HealthCheck[]} */ ([]), MAX_POOLS];
   /** @type {Map<string, Minute[]>} */
   const hours = new Map();
+  /** @type {Map<string, PoolVerdict>} */
+  let verdicts = new Map();
   /** @type {Map<string, ReturnType<typeof row>>} */
   let rows = new Map();
   const [head, list, body] = [h("header", { class: "verdict" }), needsList(), h("tbody", {})];
@@ -235,6 +247,7 @@ export async function overview() {
     const reads = [call("ClusterService/ListNeeds", STALE), call("ClusterService/GetClusterStatus")];
     const [listed, status] = await Promise.all(reads);
     [needs, checks] = [listed.needs ?? [], status.checks ?? []];
+    verdicts = new Map(listed.verdicts?.map((/** @type {PoolVerdict} */ verdict) => [verdict.pool, verdict]));
     fill();
   };
   const readHours = async () => {
@@ -247,10 +260,7 @@ export async function overview() {
     fill();
   };
   const draw = () => {
-    const waits = needs.filter(({ kind }) => WAIT_KINDS.test(kind)).sort((a, b) => age(b.since) - age(a.since));
-    const all = [...state.pools.keys()].map((name) =>
-      withWaiting(hours.get(name) ?? [], waits.find(({ pool }) => pool === name))
-    );
+    const all = [...state.pools.keys()].map((name) => withWaiting(hours.get(name) ?? [], verdicts.get(name)));
     const minutes = slowest(all.filter((hour) => hour.length));
     if (minutes.length && !charts.matches(":hover, :focus-within")) {
       const waits = latency(minutes, "acquireWaitP50", "acquireWaitP99", "Wait for a worker, slowest pool");
@@ -268,10 +278,10 @@ export async function overview() {
     }
     others.hidden = state.pools.size <= maxPools;
     others.textContent = `${state.pools.size - maxPools} more pools`;
-    for (const [name, { fill }] of rows) fill(needs, hours.get(name) ?? []);
+    for (const [name, { fill }] of rows) fill(staleness() ? undefined : verdicts.get(name), hours.get(name) ?? []);
     const { failed, warned } = describeChecks(checks);
     const all = [...failed, ...needs.map(describeNeed), ...warned];
-    refill(head, h("h1", {}, headline(needs, all.length)), workerTotals());
+    refill(head, h("h1", {}, headline([...verdicts.values()], all.length)), workerTotals());
     list.fill(all);
   };
   await Promise.all([read(), readHours()]);
@@ -281,7 +291,12 @@ export async function overview() {
   const titled = h("thead", {}, h("tr", {}, titles.map((title) => h("th", { scope: "col" }, title))));
   const table = h("section", {}, h("table", { class: "pools" }, titled, body), others);
   const element = h("div", { class: "overview" }, head, list.element, table, charts);
-  const stops = [poll(read, NEEDS_MS), poll(() => readHours().then(draw), MINUTES_MS)];
+  // The heading must also change when reads fail or hang.
+  const stops = [
+    poll(read, NEEDS_MS),
+    poll(() => Promise.resolve(staleness() && fill()), NEEDS_MS),
+    poll(() => readHours().then(draw), MINUTES_MS),
+  ];
   return {
     title: "Overview",
     element,

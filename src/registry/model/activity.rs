@@ -1,0 +1,62 @@
+//! What a pool remembers about jobs and workers that have left it.
+//!
+//! A pool without workers and without a queue may be idle on purpose, or may be failing every job. This record lets the
+//! pool's verdict tell the two apart. No command's result depends on it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::PoolId;
+use crate::model::worker::RetiredReason;
+use crate::store::state::State;
+use crate::time::{LogTime, Millis};
+
+/// How long a job that was turned away counts against its pool. It bridges the gaps between occasional jobs, and is
+/// too short for a single job to fire the alert about a small pool.
+const TURNED_AWAY_REPORTED_FOR: Millis = Millis::mins(15);
+
+/// A pool's record of past jobs and workers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PoolActivity {
+    /// The latest series of jobs whose wait expired while no worker was free.
+    pub(crate) turned_away: Option<TurnedAway>,
+    /// Why and when the last worker retired, the last time that this left the pool without workers.
+    pub(crate) emptied: Option<(RetiredReason, LogTime)>,
+    pub(crate) ended_jobs: JobTotals,
+}
+
+/// A series of jobs that gave up waiting for a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TurnedAway {
+    pub(crate) jobs: u64,
+    pub(crate) first: LogTime,
+    pub(crate) last: LogTime,
+}
+
+/// The number of a pool's jobs that have ended in each [way](crate::job::JobEnd).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobTotals {
+    /// The jobs whose holder reported no failure.
+    pub succeeded: u64,
+    /// The jobs whose holder reported a failure.
+    pub failed: u64,
+    /// The jobs that were stopped, preempted or cancelled.
+    pub stopped: u64,
+    /// The jobs whose host restarted or stopped responding.
+    pub lost: u64,
+    /// The jobs whose lease expired.
+    pub expired: u64,
+}
+
+impl PoolActivity {
+    /// Returns the jobs that were turned away, or `None` if the last of them no longer counts.
+    pub(crate) fn recently_turned_away(&self, now: LogTime) -> Option<TurnedAway> {
+        self.turned_away.filter(|series| now < series.last + TURNED_AWAY_REPORTED_FOR)
+    }
+}
+
+impl State {
+    /// Returns how a pool's jobs have ended since the cluster reached feature level 7.
+    pub fn job_totals(&self, pool: &PoolId) -> JobTotals {
+        self.activity.get(pool).map(|activity| activity.ended_jobs).unwrap_or_default()
+    }
+}
