@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: 'The health check {{ $labels.check }} is failing. Run `remuda cluster status --check` for the remedy.'
 
-      # The metric disappears briefly when the leader changes. This rule and some below use the last value, so that such a gap does
+      # The metric disappears briefly when the leader changes. This rule uses the last value, so that such a gap does
       # not reset the `for` timer.
       - alert: RemudaWarning
         expr: max by (job, namespace, check) (last_over_time(remuda_health[5m])) == 1
@@ -57,7 +57,25 @@ groups:
         annotations:
           summary: Prometheus cannot scrape the leader, which is the only replica that reports health checks. Configure it to scrape every replica.
 
-      # Every replica reports all pools. The workers are retried every minute, so a short outage ends before this fires.
+      # The alerts about pools only add a delay to the verdict that `remuda needs` and the console show. No replica reports it during
+      # an election, so this rule then keeps the recent problems, and the gap does not reset the `for` timers.
+      - record: remuda:pool_problems:max
+        expr: |
+          max by (job, namespace, pool, kind) (
+            remuda_pool_problems
+            or (last_over_time(remuda_pool_problems[5m]) unless on (job, namespace) remuda_pool_status)
+          )
+
+      # The delay allows for a host that reboots, or a pod that replaces its worker.
+      - alert: RemudaPoolUnableToServe
+        expr: max by (job, namespace, pool) (remuda_pool_status{status="UNABLE"}) > 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'No job can start in {{ $labels.pool }}. Run `remuda needs` to see why.'
+
+      # The workers are retried every minute, so a short outage ends before this fires.
       - alert: RemudaPoolOutage
         expr: max by (job, namespace, pool) (remuda_pool_outage) > 0
         for: 3m
@@ -75,7 +93,7 @@ groups:
           summary: 'The managed hosts of {{ $labels.pool }} cannot be created or deleted. Run `remuda needs` to see why.'
 
       - alert: RemudaWorkersInMaintenance
-        expr: max by (job, namespace, pool) (last_over_time(remuda_workers{state="MAINTENANCE"}[5m])) > 0
+        expr: max by (job, namespace, pool) (remuda:pool_problems:max{kind="WORKERS_OUT_OF_SERVICE"}) > 0
         for: 1h
         labels:
           severity: warning
@@ -84,7 +102,7 @@ groups:
 
       # This rule uses the replicas' metrics, because an agent's own metrics disappear with its host.
       - alert: RemudaWorkersLost
-        expr: max by (job, namespace, pool) (last_over_time(remuda_workers{state="LOST"}[5m])) > 0
+        expr: max by (job, namespace, pool) (remuda:pool_problems:max{kind="AGENT_SILENT"}) > 0
         for: 15m
         labels:
           severity: warning
@@ -92,12 +110,24 @@ groups:
           summary: 'Workers of {{ $labels.pool }} are Lost because their agents do not respond. List them with `remuda worker list --state lost`.'
 
       - alert: RemudaPoolTooSmall
-        expr: max by (job, namespace, pool) (last_over_time(remuda_queue_length[5m])) > 0
+        expr: max by (job, namespace, pool) (remuda:pool_problems:max{kind=~"POOL_TOO_SMALL|WAITS_IN_VAIN"}) > 0
         for: 30m
         labels:
           severity: warning
         annotations:
-          summary: 'Jobs have been waiting for workers of {{ $labels.pool }} for 30 minutes.'
+          summary: 'Jobs wait too long for workers of {{ $labels.pool }}, or give up. Run `remuda needs` to see which.'
+
+      # This covers every problem that has no alert of its own.
+      - alert: RemudaPoolDegraded
+        expr: |
+          remuda:pool_problems:max{
+            kind!~"NO_WORKERS|POOL_OUTAGE|HOSTS_.*|WORKERS_OUT_OF_SERVICE|AGENT_SILENT|POOL_TOO_SMALL|WAITS_IN_VAIN"
+          } > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.pool }} has the problem {{ $labels.kind }}. Run `remuda needs` for the details.'
 
       # The heartbeat age stays 0 until the agent first reaches a replica, so this rule also checks the session count.
       - alert: RemudaAgentSilent

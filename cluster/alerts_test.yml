@@ -15,7 +15,7 @@ tests:
       - series: 'remuda_health{job="remuda", instance="r1", check="UPGRADE_UNFINISHED"}'
         values: '0+0x10 1+0x100 0+0x380'
       - series: 'remuda_queue_length{job="remuda", instance="r1", pool="ci"}'
-        values: '3+0x100 0 3+0x100 0+0x300'
+        values: '3+0x500'
       - series: 'remuda_workers{job="remuda", instance="r1", pool="ci", state="MAINTENANCE"}'
         values: '0+0x500'
     alert_rule_test:
@@ -137,7 +137,7 @@ tests:
     input_series:
       - series: 'remuda_agent_heartbeat_age_seconds{job="remuda-agents", instance="host-11"}'
         values: '0 0 stale'
-      - series: 'remuda_workers{job="remuda", instance="r1", pool="ci", state="LOST"}'
+      - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="AGENT_SILENT"}'
         values: '0 0 2+0x30'
     alert_rule_test:
       - {alertname: RemudaWorkersLost, eval_time: 16m}
@@ -220,11 +220,11 @@ tests:
     input_series:
       - series: 'remuda_health{job="remuda", instance="r1", check="UPGRADE_UNFINISHED"}'
         values: '1+0x90'
-      - series: 'remuda_workers{job="remuda", instance="r1", pool="ci", state="MAINTENANCE"}'
+      - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="WORKERS_OUT_OF_SERVICE"}'
         values: '2+0x90'
-      - series: 'remuda_workers{job="remuda", instance="r2", pool="ci", state="MAINTENANCE"}'
+      - series: 'remuda_pool_problems{job="remuda", instance="r2", pool="ci", kind="WORKERS_OUT_OF_SERVICE"}'
         values: '2+0x90'
-      - series: 'remuda_queue_length{job="remuda", instance="r1", pool="ci"}'
+      - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="POOL_TOO_SMALL"}'
         values: '7+0x90'
       - series: 'remuda_agent_heartbeat_age_seconds{job="remuda-agents", instance="host-11"}'
         values: '0 0 60+60x90'
@@ -247,7 +247,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, pool: ci, severity: warning}
             exp_annotations:
-              summary: Jobs have been waiting for workers of ci for 30 minutes.
+              summary: Jobs wait too long for workers of ci, or give up. Run `remuda needs` to see which.
       - {alertname: RemudaAgentSilent, eval_time: 2m}
       - alertname: RemudaAgentSilent
         eval_time: 3m
@@ -263,9 +263,9 @@ tests:
         values: '1+0x30 stale'
       - series: 'remuda_health{job="remuda", instance="r2", check="UPGRADE_UNFINISHED"}'
         values: '_x33 1+0x40'
-      - series: 'remuda_queue_length{job="remuda", instance="r1", pool="ci"}'
+      - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="POOL_TOO_SMALL"}'
         values: '7+0x15 stale _ 7+0x40'
-      - series: 'remuda_workers{job="remuda", instance="r1", pool="ci", state="MAINTENANCE"}'
+      - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="WORKERS_OUT_OF_SERVICE"}'
         values: '1+0x30 stale _ 1+0x40'
     alert_rule_test:
       - alertname: RemudaWarning
@@ -279,10 +279,36 @@ tests:
         exp_alerts:
           - exp_labels: {job: remuda, pool: ci, severity: warning}
             exp_annotations:
-              summary: Jobs have been waiting for workers of ci for 30 minutes.
+              summary: Jobs wait too long for workers of ci, or give up. Run `remuda needs` to see which.
       - alertname: RemudaWorkersInMaintenance
         eval_time: 1h
         exp_alerts:
           - exp_labels: {job: remuda, pool: ci, severity: warning}
             exp_annotations:
               summary: Workers of ci are in Maintenance and need repair. List them with `remuda worker list --state maintenance`.
+
+  # A pool cannot serve for five minutes. One of its problems ends just before its alert would fire, and another stays.
+  - interval: 1m
+    input_series:
+      - series: 'remuda_pool_status{job="remuda", instance="r1", pool="ci", status="UNABLE"}'
+        values: '1+0x4 0+0x70'
+      - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="AGENT_SILENT"}'
+        values: '1+0x13 stale'
+      - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="PROBE_SUSPENDED"}'
+        values: '1+0x70'
+    alert_rule_test:
+      - {alertname: RemudaPoolUnableToServe, eval_time: 2m}
+      - alertname: RemudaPoolUnableToServe
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: remuda, pool: ci, severity: critical}
+            exp_annotations:
+              summary: No job can start in ci. Run `remuda needs` to see why.
+      - {alertname: RemudaPoolUnableToServe, eval_time: 5m}
+      - {alertname: RemudaWorkersLost, eval_time: 15m}
+      - alertname: RemudaPoolDegraded
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: remuda, pool: ci, kind: PROBE_SUSPENDED, severity: warning}
+            exp_annotations:
+              summary: ci has the problem PROBE_SUSPENDED. Run `remuda needs` for the details.

@@ -1,5 +1,6 @@
 # Scales the Deployment of cluster/k8s/workers.yml with the queue of the pool `ci`, through KEDA's Prometheus trigger.
-# Set `serverAddress` to the Prometheus that scrapes the replicas. See docs/guides/ci.md.
+# Set `serverAddress` to the Prometheus that scrapes the replicas. Set the query's `namespace` to that of the
+# replicas. See docs/guides/ci.md.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -14,7 +15,7 @@ spec:
       metadata:
         serverAddress: http://prometheus.monitoring:9090
         # The number of workers in use plus the number of waiting jobs. Every replica reports the same totals, hence `max`.
-        query: sum(max by (state) (remuda_workers{pool="ci",state=~"BUSY|CLEANING"})) + max(remuda_queue_length{pool="ci"})
+        query: sum(max by (state) (remuda_workers{namespace="remuda",pool="ci",state=~"BUSY|CLEANING"})) + max(remuda_queue_length{namespace="remuda",pool="ci"})
         # Run one pod per worker in use or waiting job.
         threshold: "1"
         # Keep the current number of pods if the metrics are missing. By default, KEDA would treat missing metrics as 0.

@@ -16,6 +16,9 @@ CLUSTER = 'job="$job", namespace=~"$namespace"'
 POOLS = f'{CLUSTER}, pool=~"$pool"'
 BY_POOL = "{{namespace}} {{pool}}"
 BY_REPLICA = "{{instance}}"
+# The longest scrape interval that rules.yml allows. Grafana makes `$__rate_interval` at least four times a query's
+# minimum step, so that a rate always has enough samples.
+MIN_STEP = "1m"
 
 
 @dataclass(frozen=True)
@@ -56,9 +59,10 @@ def p99(histogram: str, by: str, selector: str = CLUSTER) -> str:
 
 
 def pool_gauge(gauge: str, by: str) -> str:
-    """Return the query for a gauge that all replicas report. It uses the one that has applied the most entries."""
-    newest = f"topk by (namespace) (1, remuda_raft_applied_index{{{CLUSTER}}})"
-    return f"sum by ({by}) ({gauge}{{{POOLS}}} and on (namespace, instance) {newest})"
+    """Return the query for a pool gauge. Of the replicas that report it, it uses the one that is furthest ahead."""
+    series = f"{gauge}{{{POOLS}}}"
+    newest = f"topk by (namespace) (1, remuda_raft_applied_index{{{CLUSTER}}} and on (namespace, instance) {series})"
+    return f"sum by ({by}) ({series} and on (namespace, instance) {newest})"
 
 
 def chart(title: str, query: str, legend: str, unit: str = "short") -> timeseries.Panel:
@@ -73,7 +77,8 @@ def chart(title: str, query: str, legend: str, unit: str = "short") -> timeserie
         timeseries.Panel()
         .title(title)
         .datasource(DATA_SOURCE)
-        .with_target(prometheus.Dataquery().ref_id("A").expr(query).legend_format(legend).range())
+        .with_target(prometheus.Dataquery().ref_id("A").expr(query).legend_format(legend).interval(MIN_STEP).range())
+        .interval(MIN_STEP)
         .legend(legend_options)
         .unit(unit)
         .min(0)
@@ -114,11 +119,17 @@ def pool_charts() -> list[timeseries.Panel]:
     wait = p99("remuda_acquire_wait_seconds", "namespace, pool", POOLS)
     # Each replica counts all cleanings since its own start, so take the rate before combining the replicas.
     cleanings = f"max without (instance) ({rate('remuda_other_cleanings_total', 'namespace, instance, cause', POOLS)})"
+    jobs = f"max by (namespace, pool, result) (rate(remuda_jobs_total{{{POOLS}}}[$__rate_interval]))"
+    status = f"{pool_gauge('remuda_pool_status', 'namespace, pool, status')} > 0"
     return [
+        chart("Pool status", status, BY_POOL + " {{status}}"),
+        chart("Oldest waiting job", pool_gauge("remuda_oldest_wait_seconds", "namespace, pool"), BY_POOL, "s"),
+        chart("Ended jobs", f"sum by (result) ({jobs})", "{{result}}", "ops"),
+        chart("Job duration (p99)", p99("remuda_job_seconds", "namespace, pool", POOLS), BY_POOL, "s"),
         chart("Workers", pool_gauge("remuda_workers", "state"), "{{state}}"),
         chart("Waiting jobs", pool_gauge("remuda_queue_length", "namespace, pool"), BY_POOL),
         chart("Missing workers", pool_gauge("remuda_workers_missing", "namespace, pool"), BY_POOL),
-        chart("Wait for a worker (p99)", wait, BY_POOL, "s"),
+        chart("Finished waits (p99)", wait, BY_POOL, "s"),
         chart("Acquire calls", rate("remuda_acquires_total", "result", POOLS), "{{result}}", "ops"),
         chart("Returns per hour", returns, "{{result}}"),
         chart("Cleanings without a lease", cleanings, "{{namespace}} {{cause}}", "ops"),

@@ -28,12 +28,14 @@ groups:
           / (sum without (result) (remuda:health_checks:total) > 0)
       - record: remuda:reuse:ratio
         expr: remuda:leases_reused:total / (remuda:leases:total > 0)
-      # Latency can fall, so it is taken from the replica that has applied the most entries.
+      # Latency can fall, so it is taken from the replica that has applied the most entries, among those that report it.
       - record: remuda:return_latency_seconds:p99
         expr: |
           max by (job, namespace, pool) (
             remuda_pool_return_latency_seconds{statistic="p99"}
-            and on (job, namespace, instance) topk by (job, namespace) (1, remuda_raft_applied_index)
+            and on (job, namespace, instance) topk by (job, namespace) (
+              1, remuda_raft_applied_index and on (job, namespace, instance) remuda_pool_return_latency_seconds
+            )
           )
 
       # A total falls a little when a backup is restored. `increase` would take that for a restart from zero, and count

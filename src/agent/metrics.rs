@@ -77,6 +77,9 @@ impl Metrics {
 
         {
             let mut registry = metrics.registry.lock();
+            let build_info = Family::<_, Gauge>::default();
+            build_info.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
+            registry.register("build_info", "Always 1. The label gives the running version", build_info);
             registry.register(
                 "runs",
                 "Finished cleaning runs, by result: observed (every step had its effect), failed or cancelled",
@@ -257,7 +260,7 @@ fn handle_request(
     ready: &impl Fn() -> Result<(), String>,
 ) -> Response<String> {
     let (status, text) = match request.uri().path() {
-        "/metrics" => (StatusCode::OK, metrics.text()),
+        "/metrics" => return remuda_transport::metrics_response(metrics.text()),
         "/livez" => (StatusCode::OK, "[+]agent ok\n".to_owned()),
         "/readyz" => match ready() {
             Ok(()) => (StatusCode::OK, "[+]session ok\n[+]workers ok\n".to_owned()),

@@ -43,6 +43,9 @@ impl RunnerMetrics {
         ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
         ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
         let mut registry = Registry::with_prefix("remuda_runners");
+        let build_info = Family::<_, Gauge>::default();
+        build_info.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
+        registry.register("build_info", "Always 1. The label gives the running version", build_info);
         let states = "Number of runners that are waiting for a worker (`leasing`), waiting for a job (`idle`), running \
              one (`busy`) or shutting down (`leaving`)";
         registry.register("current", states, self.runners.clone());
@@ -107,7 +110,7 @@ impl RunnerMetrics {
             problems => (StatusCode::SERVICE_UNAVAILABLE, problems),
         };
         let routes = axum::Router::new()
-            .route("/metrics", get(async move || metrics.encode()))
+            .route("/metrics", get(async move || remuda_transport::metrics_response(metrics.encode())))
             .route("/livez", get(async || "[+]runners ok\n"))
             .route("/readyz", get(ready));
         tokio::spawn(async move { axum::serve(listener, routes).await });

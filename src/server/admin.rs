@@ -126,10 +126,9 @@ impl Listener for AdminListener {
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     if let Some(replica) = admin.replica.get() {
-        admin.metrics.refresh(&replica.node);
+        admin.metrics.refresh_for_scrape(&replica.node, replica.health.has_current_state());
     }
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, kind)], admin.metrics.text()).into_response()
+    remuda_transport::metrics_response(admin.metrics.text()).into_response()
 }
 
 async fn livez() -> &'static str {

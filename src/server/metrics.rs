@@ -84,6 +84,9 @@ impl Metrics {
         let log_lines_lost = Counter::default();
         calls.register(&mut registry);
         let ours = registry.sub_registry_with_prefix("remuda");
+        let build_info = Family::<_, Gauge>::default();
+        build_info.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
+        ours.register("build_info", "Always 1. The label gives the running version", build_info);
         pools.register(ours);
         let connections = ClientConnections::default();
         connections.register(ours, per_replica_help);
@@ -228,10 +231,16 @@ impl Metrics {
 
     /// Updates the gauges from the Raft node and the replicated state.
     pub fn refresh(&self, node: &Node) {
+        self.refresh_for_scrape(node, true);
+    }
+
+    /// Updates the gauges, and leaves out those of pools unless this replica's state `is_current`. Queries take the
+    /// maximum over all replicas, so one outdated value would override the correct ones.
+    pub(crate) fn refresh_for_scrape(&self, node: &Node, is_current: bool) {
         // Hold the lock so that a concurrent scrape cannot see a partial update.
         let _registry = self.registry.lock();
         self.replication.refresh(node);
-        self.pools.refresh(node);
+        self.pools.refresh(node, is_current);
     }
 }
 
@@ -243,6 +252,18 @@ fn call_latency_histogram() -> Histogram {
 /// Creates a histogram for work that agents do, with buckets from a millisecond to nine minutes.
 fn agent_work_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 2.0, 20))
+}
+
+/// Creates a histogram for waits, with buckets from a millisecond to more than the longest permitted wait of a day.
+/// They are narrower above nine minutes, where an estimate that is off by a factor of two would mislead.
+fn wait_histogram() -> Histogram {
+    let long_waits = [10, 12, 15, 20, 30, 45, 60, 90, 120, 180, 240, 360, 480, 720, 1_080, 1_500];
+    Histogram::new(exponential_buckets(0.001, 2.0, 20).chain(long_waits.map(|minutes| f64::from(minutes * 60))))
+}
+
+/// Creates a histogram for the durations of jobs, with buckets from a second to a day and a half.
+fn job_histogram() -> Histogram {
+    Histogram::new(exponential_buckets(1.0, 2.0, 18))
 }
 
 /// Builds the help text of a metric that has the same value on every replica, because each one applies every event.

@@ -35,6 +35,7 @@ mod joint_tasks;
 mod listen;
 #[cfg(feature = "make")]
 pub mod make;
+mod metrics;
 mod pem;
 mod pem_file;
 mod resolve;
@@ -53,6 +54,7 @@ pub use dial::{DialError, Dialer, connect, connect_plain, connect_with_guard, tl
 pub use files::RELOAD_INTERVAL;
 pub use joint_tasks::{JointTasks, own_task};
 pub use listen::{Acceptor, CANCELLED_CALLS, Connection, Protocol, incoming};
+pub use metrics::metrics_response;
 pub use resolve::{resolve, resolve_in_background};
 
 /// The default DNS name that the certificates of all replicas in a cluster share.

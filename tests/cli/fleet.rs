@@ -112,10 +112,11 @@ fn follow_advice(cluster: &Cluster, text: &str) -> Result<()> {
 }
 
 /// Returns the value that the alert `RemudaWorkersLost` watches.
-fn lost_workers(cluster: &Cluster) -> Result<u64> {
+/// Returns the metric of lost workers, or `None` while the replica has no leader.
+fn lost_workers(cluster: &Cluster) -> Result<Option<u64>> {
     let metrics = page(&cluster.set.ports.admin(1), "/metrics")?;
     let value = metrics.lines().find_map(|line| line.strip_prefix(r#"remuda_workers{pool="ci",state="LOST"} "#));
-    Ok(value.context("no such metric")?.parse()?)
+    Ok(value.map(str::parse).transpose()?)
 }
 
 #[test]
@@ -154,7 +155,7 @@ fn planned_changes_to_a_fleet_need_no_operator() -> Result<()> {
 
     hosts[3].crash()?;
     until_need(&cluster, "AGENT_SILENT", "")?;
-    until("the metric to show the crash", || Ok(lost_workers(&cluster)? == 2))?;
+    until("the metric to show the crash", || Ok(lost_workers(&cluster)? == Some(2)))?;
 
     // The host returns with a lower count, and gives up the worker that it no longer has.
     write_settings(&cluster, "[[workers]]\npool = \"ci\"\ncount = 1\n")?;

@@ -155,6 +155,11 @@ def test_totals_neither_triple_nor_jump_when_the_leader_crashes(monitored: tuple
         expect(prometheus, f"sum(max_over_time(remuda:{total}:increase1h[1h]))", 10)
         expect(prometheus, f"sum(resets(remuda:{total}:total[1h]))", 0)
 
+    expect(prometheus, "sum(min by (result) (remuda_jobs_total))", 10)
+    expect(prometheus, 'min(remuda_jobs_total{result="SUCCEEDED"})', 8)
+    expect(prometheus, "max(remuda_job_seconds_count)", 10)
+    expect(prometheus, 'sum(remuda_build_info{version!=""})', 3)
+
     # The replicas that kept running have counted the same returns in memory.
     for counter in ["remuda_returns_total", "remuda_return_seconds_count", "remuda_health_checks_total"]:
         expect(prometheus, f"max(sum by (instance) ({counter}))", 10)

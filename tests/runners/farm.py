@@ -147,7 +147,8 @@ class Farm(Dev):
         for replica in replicas:
             text = fetch(f"http://{replica['endpoints']['admin']}/metrics")
             for name, labels, value in DEMAND_METRICS.findall(text):
-                series.append({"series": f'{name}{{instance="{replica["id"]}",{labels}}}', "values": value})
+                target = f'job="remuda",namespace="remuda",instance="{replica["id"]}"'
+                series.append({"series": f"{name}{{{target},{labels}}}", "values": value})
 
         cases = [
             {"expr": query, "eval_time": "0m", "exp_samples": [{"labels": "{}", "value": value} for value in values]}

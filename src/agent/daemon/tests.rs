@@ -227,6 +227,7 @@ async fn metrics_are_served_and_count_runs_and_heartbeats() {
         "remuda_agent_step_seconds_count{step=\"stop\",outcome=\"done\"} 1",
         "remuda_agent_probe_failures_total{type=\"tcp\"} 1",
         "remuda_agent_runs_at_work 0",
+        "content-type: application/openmetrics-text",
         "remuda_agent_heartbeat_age_seconds ",
     ] {
         assert!(text.contains(line), "{line} in {text}");

@@ -125,6 +125,11 @@ impl HealthMonitor {
         self.node.contact_age().is_some_and(|age| age <= self.contact_lost_after)
     }
 
+    /// Returns `true` if this replica has caught up since it started, and is still in contact with a leader.
+    pub(crate) fn has_current_state(&self) -> bool {
+        self.has_contact() && self.caught_up.load(Ordering::Relaxed)
+    }
+
     /// Runs this replica's readiness checks.
     pub fn readiness(&self) -> Vec<(&'static str, CheckResult)> {
         readiness::checks(ReadinessFacts {

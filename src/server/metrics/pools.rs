@@ -12,10 +12,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use remuda_registry::host::HostState;
+use remuda_registry::needs::{NeedKind, PoolStatus, PoolVerdict};
 use remuda_registry::plan::ReceiptView;
+use remuda_registry::pool::Pool;
 use remuda_registry::worker::StateKind;
 use remuda_registry::{Event, EventKind, Millis, PoolId, State};
 use remuda_wire::convert::upper_snake_case;
+use remuda_wire::state_reasons;
 
 use super::{cluster_wide_help, saturating_i64};
 use crate::raft::Node;
@@ -30,7 +33,7 @@ mod tests;
 
 use activity::ActivityMetrics;
 use receipts::ReceiptMetrics;
-use statistics::StatisticsMetrics;
+use statistics::{FloatGauge, StatisticsMetrics, TwoLabels};
 
 /// The maximum number of teams per pool that get their own series. This keeps a label that differs for every job from
 /// flooding Prometheus.
@@ -39,6 +42,13 @@ const MAX_TEAMS_PER_POOL: usize = 100;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct PoolLabel {
     pool: String,
+}
+
+impl PoolLabel {
+    /// Returns this label together with one other.
+    fn and(&self, name: &'static str, value: &str) -> TwoLabels {
+        [("pool", self.pool.clone()), (name, value.to_owned())]
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -59,6 +69,9 @@ pub(super) struct PoolMetrics {
     statistics: StatisticsMetrics,
     activity: ActivityMetrics,
     receipts: ReceiptMetrics,
+    status: Family<TwoLabels, Gauge>,
+    problems: Family<TwoLabels, Gauge>,
+    oldest_wait: Family<PoolLabel, FloatGauge>,
     workers: Family<PoolStateLabels, Gauge>,
     waiters: Family<PoolLabel, Gauge>,
     suspended: Family<PoolLabel, Gauge>,
@@ -78,6 +91,15 @@ impl PoolMetrics {
         self.statistics.register(registry);
         self.activity.register(registry);
         self.receipts.register(registry);
+
+        let help = cluster_wide_help(
+            "1 for the pool's status, and 0 for the others: SERVING, SCALED_TO_ZERO, BUSY, DEGRADED or UNABLE",
+        );
+        registry.register("pool_status", help, self.status.clone());
+        let help = cluster_wide_help("Problems that make the pool DEGRADED or UNABLE, by their kind in `remuda needs`");
+        registry.register("pool_problems", help, self.problems.clone());
+        let help = cluster_wide_help("How long the oldest waiting acquire has waited, or 0 if none is waiting");
+        registry.register_with_unit("oldest_wait", help, Unit::Seconds, self.oldest_wait.clone());
 
         registry.register("workers", cluster_wide_help("Workers in each state"), self.workers.clone());
         registry.register("queue_length", cluster_wide_help("Acquires waiting for a worker"), self.waiters.clone());
@@ -128,6 +150,9 @@ impl PoolMetrics {
         self.activity.create_empty_series();
         self.receipts.create_empty_series();
 
+        self.status.get_or_create_owned(&PoolLabel::default().and("status", ""));
+        self.problems.get_or_create_owned(&PoolLabel::default().and("kind", ""));
+        self.oldest_wait.get_or_create_owned(&PoolLabel::default());
         self.workers.get_or_create_owned(&PoolStateLabels::default());
         self.waiters.get_or_create_owned(&PoolLabel::default());
         self.suspended.get_or_create_owned(&PoolLabel::default());
@@ -164,9 +189,12 @@ impl PoolMetrics {
     }
 
     /// Recomputes the pool metrics that are read from the replicated state. Must not run concurrently with itself or
-    /// with the encoding of those metrics.
-    pub(super) fn refresh(&self, node: &Node) {
+    /// with the encoding of those metrics. Pools get only their counters unless the state `is_current`.
+    pub(super) fn refresh(&self, node: &Node, is_current: bool) {
         // Clear the families so that the series of deleted pools disappear.
+        self.status.clear();
+        self.problems.clear();
+        self.oldest_wait.clear();
         self.workers.clear();
         self.waiters.clear();
         self.statistics.clear();
@@ -184,28 +212,51 @@ impl PoolMetrics {
             self.events.set(saturating_i64(state.events_count()));
             self.outcomes.set(i64::try_from(state.outcomes_count()).unwrap_or(i64::MAX));
             for pool in state.pools() {
-                let counts = state.pool_counts(&pool.id).unwrap_or_default();
-                let name = pool.id.to_string();
-                for (kind, count) in StateKind::ALL.iter().zip(counts.by_state) {
-                    let labels = PoolStateLabels { pool: name.clone(), state: upper_snake_case(&kind.to_string()) };
-                    self.workers.get_or_create_owned(&labels).set(saturating_i64(count));
+                let name = PoolLabel { pool: pool.id.to_string() };
+                self.refresh_statistics(state, pool, &name, is_current);
+                self.refresh_teams(state, pool, &name, is_current);
+
+                if is_current && let Some(verdict) = state.pool_verdict(&pool.id, node.log_time(state)) {
+                    self.refresh_verdict_gauges(&verdict, &name);
+                    self.refresh_worker_gauges(state, pool, &name);
+                    self.refresh_host_gauges(state, pool, &name, &verdict);
                 }
-                let pool_name = PoolLabel { pool: name };
-                self.waiters.get_or_create_owned(&pool_name).set(saturating_i64(counts.waiting));
-                let suspended = pool.suspended_probes().count() as u64;
-                self.suspended.get_or_create_owned(&pool_name).set(saturating_i64(suspended));
-                self.outage.get_or_create_owned(&pool_name).set(state.pool_outage(&pool.id).is_some().into());
-                if let Some(statistics) = state.statistics(&pool.id) {
-                    let has_workers = counts.by_state.iter().any(|count| *count > 0);
-                    self.statistics.add_pool(&pool_name, statistics, has_workers);
-                }
-                self.refresh_team_gauges(state, pool, &pool_name);
-                self.refresh_host_gauges(state, pool, &pool_name);
             }
         });
     }
 
-    fn refresh_host_gauges(&self, state: &State, pool: &remuda_registry::pool::Pool, name: &PoolLabel) {
+    fn refresh_statistics(&self, state: &State, pool: &Pool, name: &PoolLabel, with_gauges: bool) {
+        let Some((statistics, counts)) = state.statistics(&pool.id).zip(state.pool_counts(&pool.id)) else { return };
+        let has_workers = counts.by_state.iter().any(|count| *count > 0);
+        self.statistics.add_pool(name, statistics, has_workers);
+        self.statistics.add_jobs(name, state.job_totals(&pool.id));
+        if with_gauges {
+            self.statistics.add_latency(name, statistics);
+        }
+    }
+
+    fn refresh_verdict_gauges(&self, verdict: &PoolVerdict, name: &PoolLabel) {
+        for status in PoolStatus::ALL {
+            self.status.get_or_create(&name.and("status", status.name())).set((status == verdict.status).into());
+        }
+        for need in &verdict.needs {
+            self.problems.get_or_create(&name.and("kind", state_reasons::need(&need.kind))).inc();
+        }
+        self.oldest_wait.get_or_create(name).set(verdict.oldest_wait.map_or(0.0, millis_to_seconds));
+        self.outage.get_or_create(name).set(verdict.has(NeedKind::PoolOutage).into());
+    }
+
+    fn refresh_worker_gauges(&self, state: &State, pool: &Pool, name: &PoolLabel) {
+        let counts = state.pool_counts(&pool.id).unwrap_or_default();
+        for (kind, count) in StateKind::ALL.iter().zip(counts.by_state) {
+            let labels = PoolStateLabels { pool: name.pool.clone(), state: upper_snake_case(&kind.to_string()) };
+            self.workers.get_or_create_owned(&labels).set(saturating_i64(count));
+        }
+        self.waiters.get_or_create_owned(name).set(saturating_i64(counts.waiting));
+        self.suspended.get_or_create_owned(name).set(saturating_i64(pool.suspended_probes().count() as u64));
+    }
+
+    fn refresh_host_gauges(&self, state: &State, pool: &Pool, name: &PoolLabel, verdict: &PoolVerdict) {
         let missing = state.shortages(&pool.id).iter().map(|(_, workers)| workers).sum();
         self.shortage.get_or_create_owned(name).set(saturating_i64(missing));
         if pool.spec.hosts.max == 0 && state.hosts_of(&pool.id).next().is_none() {
@@ -216,10 +267,11 @@ impl PoolMetrics {
             let labels = PoolStateLabels { pool: name.pool.clone(), state: upper_snake_case(host_state.into()) };
             self.hosts.get_or_create_owned(&labels).set(saturating_i64(count as u64));
         }
-        self.hosts_failing.get_or_create_owned(name).set((!state.host_problems(&pool.id).is_empty()).into());
+        let is_failing = verdict.has(NeedKind::HostsFailing) || verdict.has(NeedKind::HostsAwaitAdoption);
+        self.hosts_failing.get_or_create_owned(name).set(is_failing.into());
     }
 
-    fn refresh_team_gauges(&self, state: &State, pool: &remuda_registry::pool::Pool, name: &PoolLabel) {
+    fn refresh_teams(&self, state: &State, pool: &Pool, name: &PoolLabel, with_gauges: bool) {
         let mut teams: Vec<_> = state.teams_of(&pool.id).into_iter().collect();
         let made_way = teams.iter().map(|(_, team)| team.had.made_way).sum();
         self.made_way.get_or_create_owned(name).inner().store(made_way, Ordering::Relaxed);
@@ -227,7 +279,9 @@ impl PoolMetrics {
         teams.sort_by_key(|(_, team)| std::cmp::Reverse(team.had.worker_time));
         for (team, usage) in teams.into_iter().take(MAX_TEAMS_PER_POOL) {
             let labels = PoolTeamLabels { pool: name.pool.clone(), team: team.to_string() };
-            self.team_workers.get_or_create_owned(&labels).set(saturating_i64(usage.has));
+            if with_gauges {
+                self.team_workers.get_or_create_owned(&labels).set(saturating_i64(usage.has));
+            }
             let seconds = usage.had.worker_time.0 / 1_000;
             self.team_seconds.get_or_create_owned(&labels).inner().store(seconds, Ordering::Relaxed);
         }

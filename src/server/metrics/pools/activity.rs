@@ -22,7 +22,7 @@ use remuda_wire::state_reasons;
 
 use super::millis_to_seconds;
 use super::pool_family::{Labels, PoolFamily};
-use crate::metrics::{agent_work_histogram, cluster_wide_help, per_replica_help};
+use crate::metrics::{agent_work_histogram, cluster_wide_help, job_histogram, per_replica_help, wait_histogram};
 
 /// The `result` label of an acquire that got a worker.
 const GRANTED: &str = "GRANTED";
@@ -91,6 +91,7 @@ pub(super) struct ActivityMetrics {
     other_cleanings: PoolFamily<(Cause, CleaningResult), Counter>,
     acquires: PoolFamily<&'static str, Counter>,
     acquire_seconds: PoolFamily<(), Histogram>,
+    job_seconds: PoolFamily<(), Histogram>,
     leases_expired: PoolFamily<(), Counter>,
     waiters_ended: PoolFamily<&'static str, Counter>,
     maintenance: PoolFamily<&'static str, Counter>,
@@ -102,7 +103,7 @@ macro_rules! for_each_family {
     ($metrics:expr, $method:ident($argument:expr)) => {
         for_each_family!(
             $metrics, $method($argument), transitions returns return_seconds other_cleanings acquires acquire_seconds
-            leases_expired waiters_ended maintenance
+            job_seconds leases_expired waiters_ended maintenance
         )
     };
     ($metrics:expr, $method:ident($argument:expr), $($family:ident)+) => {{
@@ -128,7 +129,8 @@ impl Default for ActivityMetrics {
             return_seconds: PoolFamily::new(agent_work_histogram, no_labels),
             other_cleanings: PoolFamily::new(Counter::default, cleaning_labels),
             acquires: PoolFamily::new(Counter::default, result_label),
-            acquire_seconds: PoolFamily::new(agent_work_histogram, no_labels),
+            acquire_seconds: PoolFamily::new(wait_histogram, no_labels),
+            job_seconds: PoolFamily::new(job_histogram, no_labels),
             leases_expired: PoolFamily::new(Counter::default, no_labels),
             waiters_ended: PoolFamily::new(Counter::default, result_label),
             maintenance: PoolFamily::new(Counter::default, reason_label),
@@ -159,6 +161,8 @@ impl ActivityMetrics {
         registry.register_with_unit("acquire_wait", help, Unit::Seconds, self.acquire_seconds.clone());
         let help = cluster_wide_help("Acquires that stopped waiting, by result. The pool is empty if it was deleted");
         registry.register("waiters_ended", help, self.waiters_ended.clone());
+        let help = cluster_wide_help("Duration of jobs, from the grant of the lease to its end");
+        registry.register_with_unit("job", help, Unit::Seconds, self.job_seconds.clone());
         let help = cluster_wide_help("Leases that expired because they were neither renewed nor returned in time");
         registry.register("leases_expired", help, self.leases_expired.clone());
     }
@@ -172,6 +176,7 @@ impl ActivityMetrics {
         self.other_cleanings.update(pool, (Cause::Joined, CleaningResult::WithoutReason("")), |_| ());
         self.acquires.update(pool, "", |_| ());
         self.acquire_seconds.update(pool, (), |_| ());
+        self.job_seconds.update(pool, (), |_| ());
         self.leases_expired.update(pool, (), |_| ());
         self.waiters_ended.update(pool, "", |_| ());
         self.maintenance.update(pool, "", |_| ());
@@ -213,6 +218,9 @@ impl ActivityMetrics {
         let pool = &moved.worker.pool;
         self.transitions.update(pool, Transition::of(moved), Counter::inc);
 
+        if moved.step == Some(Step::EndLease) {
+            self.job_seconds.update(pool, (), |seconds| seconds.observe(millis_to_seconds(moved.elapsed)));
+        }
         if moved.step == Some(Step::EndLease) && moved.cause == Some(Cause::LeaseExpired) {
             self.leases_expired.update(pool, (), Counter::inc);
         }

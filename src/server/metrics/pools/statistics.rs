@@ -13,15 +13,15 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Registry, Unit};
-use remuda_registry::Millis;
 use remuda_registry::statistics::{BUCKETS_MS, Durations, Statistics};
+use remuda_registry::{JobTotals, Millis};
 
 use super::{PoolLabel, millis_to_seconds};
 use crate::metrics::cluster_wide_help;
 
 /// The `pool` label and one other.
-type TwoLabels = [(&'static str, String); 2];
-type FloatGauge = Gauge<f64, std::sync::atomic::AtomicU64>;
+pub(super) type TwoLabels = [(&'static str, String); 2];
+pub(super) type FloatGauge = Gauge<f64, std::sync::atomic::AtomicU64>;
 
 /// The metric families that are copied from each pool's statistics during a scrape.
 #[derive(Default)]
@@ -30,6 +30,7 @@ pub(super) struct StatisticsMetrics {
     health_checks: Family<TwoLabels, Counter>,
     return_seconds: Family<PoolLabel, StoredHistogram>,
     return_latency: Family<TwoLabels, FloatGauge>,
+    jobs: Family<TwoLabels, Counter>,
     leases: Family<PoolLabel, Counter>,
     leases_reused: Family<PoolLabel, Counter>,
 }
@@ -54,6 +55,8 @@ impl StatisticsMetrics {
         );
         let help = cluster_wide_help("Leases granted on a worker that had been leased before");
         registry.register("leases_reused", help, self.leases_reused.clone());
+        let help = cluster_wide_help("Ended jobs, by result: SUCCEEDED, FAILED, STOPPED, LOST or EXPIRED");
+        registry.register("jobs", help, self.jobs.clone());
     }
 
     /// Creates series in each family, so that the family appears in the generated reference manual.
@@ -61,6 +64,8 @@ impl StatisticsMetrics {
         let mut statistics = Statistics::default();
         statistics.took.count(Millis(0));
         self.add_pool(&PoolLabel::default(), &statistics, true);
+        self.add_latency(&PoolLabel::default(), &statistics);
+        self.add_jobs(&PoolLabel::default(), JobTotals::default());
     }
 
     pub(super) fn clear(&self) {
@@ -68,6 +73,7 @@ impl StatisticsMetrics {
         self.health_checks.clear();
         self.return_seconds.clear();
         self.return_latency.clear();
+        self.jobs.clear();
         self.leases.clear();
         self.leases_reused.clear();
     }
@@ -76,15 +82,13 @@ impl StatisticsMetrics {
     /// that Prometheus sees the first failure as an increase. The large histogram is left out until the pool has had
     /// a lease or `has_workers`.
     pub(super) fn add_pool(&self, pool: &PoolLabel, statistics: &Statistics, has_workers: bool) {
-        let labels = |name, value: &str| [("pool", pool.pool.clone()), (name, value.to_owned())];
-
         for (family, result, count) in [
             (&self.returns, "SUCCEEDED", statistics.returns_succeeded),
             (&self.returns, "FAILED", statistics.returns_failed),
             (&self.health_checks, "PASSED", statistics.receipts_accepted),
             (&self.health_checks, "FAILED", statistics.receipts_unhealthy),
         ] {
-            family.get_or_create(&labels("result", result)).inc_by(count);
+            family.get_or_create(&pool.and("result", result)).inc_by(count);
         }
         self.leases.get_or_create(pool).inc_by(statistics.leases);
         self.leases_reused.get_or_create(pool).inc_by(statistics.leases_reused);
@@ -92,9 +96,23 @@ impl StatisticsMetrics {
         if has_workers || statistics.leases > 0 {
             self.return_seconds.get_or_create(pool).0.lock().clone_from(&statistics.took);
         }
+    }
+
+    /// Exports the counters of a pool's ended jobs, which must have no series yet.
+    pub(super) fn add_jobs(&self, pool: &PoolLabel, totals: JobTotals) {
+        let JobTotals { succeeded, failed, stopped, lost, expired } = totals;
+        let results =
+            [("SUCCEEDED", succeeded), ("FAILED", failed), ("STOPPED", stopped), ("LOST", lost), ("EXPIRED", expired)];
+        for (result, count) in results {
+            self.jobs.get_or_create(&pool.and("result", result)).inc_by(count);
+        }
+    }
+
+    /// Exports the gauges of a pool's return latency.
+    pub(super) fn add_latency(&self, pool: &PoolLabel, statistics: &Statistics) {
         for (statistic, permille) in [("p50", 500), ("p99", 990), ("max", 1_000)] {
             if let Some(latency) = statistics.took.permille(permille) {
-                self.return_latency.get_or_create(&labels("statistic", statistic)).set(millis_to_seconds(latency));
+                self.return_latency.get_or_create(&pool.and("statistic", statistic)).set(millis_to_seconds(latency));
             }
         }
     }
