@@ -43,11 +43,11 @@ use crate::processes::stop_lease;
 use crate::sandbox::{JobDefaults, Launcher};
 use crate::worker::execution::{Executions, job_lost};
 use crate::worker::link::Link;
-use crate::worker::readiness_file;
 use crate::worker::session::{HostDescription, Joining, RetirementAcks, SessionManager, SessionStatus};
 use crate::worker::state::Facts;
 use crate::worker::state_folder::{Identity, StateFolder, WorkerRecord};
 use crate::worker::{AgentContext, CleaningSlots, HostCleaner, Workers};
+use crate::worker::{markers, readiness_file};
 
 pub(crate) mod check;
 #[cfg(all(test, debug_assertions))]
@@ -183,7 +183,7 @@ impl Agent {
         if config.join_file.is_some() {
             tokio::spawn(readiness_file::publish(config.state_dir.clone(), ready.clone(), stop.clone()));
         }
-        serve_admin_pages(config, workers.context(), ready).await?;
+        serve_admin_pages(config, workers.context(), require_passed_worker(&workers, ready)).await?;
 
         let executions = Executions {
             workers: Arc::clone(&workers),
@@ -253,14 +253,18 @@ impl Agent {
             }
             std::future::pending().await
         };
-        let retire_removed_workers = async {
-            self.retire_removed_workers().await;
+        let track_workers = async {
+            tokio::join!(
+                self.retire_removed_workers(),
+                markers::mark_when_passed(&self.workers),
+                markers::mark_when_retired(&self.workers, |reason| reason != finish::DEPARTED_REASON),
+            );
             std::future::pending().await
         };
 
         let ended = tokio::select! {
             never = reap_orphans => never,
-            never = retire_removed_workers => never,
+            never = track_workers => never,
             kept = self.sessions.keep(&self.stop) => {
                 kept.context("the agent cannot continue without its state directory")
             }
@@ -507,6 +511,22 @@ fn readiness_check(
     move || match served.upgrade().filter(|_| !leaving.is_cancelled()) {
         Some(workers) => status.borrow().check_ready(&workers),
         None => Err("workers none: the agent is stopping".to_owned()),
+    }
+}
+
+/// Extends a readiness check, so that a new agent fails it until a worker has passed its checks. Later failures do not
+/// count, because an outage of the pool would otherwise make an autoscaling group replace every host.
+fn require_passed_worker<F: Fn() -> Result<(), String> + Clone + Send + Sync>(
+    workers: &Arc<Workers>,
+    check: F,
+) -> impl Fn() -> Result<(), String> + Clone + Send + Sync + use<F> {
+    let workers = Arc::downgrade(workers);
+    move || {
+        check()?;
+        if workers.upgrade().is_some_and(|workers| workers.has_passed()) {
+            return Ok(());
+        }
+        Err("workers none: no worker has passed its checks yet; `remuda worker list` shows why".to_owned())
     }
 }
 

@@ -36,6 +36,7 @@ mod cleaner;
 pub mod execution;
 mod external_jobs;
 pub mod link;
+pub(crate) mod markers;
 pub mod readiness_file;
 mod report;
 pub mod session;
@@ -100,6 +101,8 @@ pub struct AgentContext {
 /// All workers of an agent.
 pub struct Workers {
     handles: BTreeMap<String, WorkerHandle>,
+    /// Whether any worker has ever passed its checks.
+    passed: watch::Sender<bool>,
     context: Arc<AgentContext>,
 }
 
@@ -144,7 +147,21 @@ impl Workers {
             context.tasks.spawn(task.run(received));
             (name.clone(), WorkerHandle { name, inputs, status, gate, root_preparation: Arc::default() })
         });
-        Arc::new(Workers { handles: handles.collect(), context })
+        let passed = watch::Sender::new(markers::has_passed(context.folder.path()));
+        Arc::new(Workers { handles: handles.collect(), passed, context })
+    }
+
+    /// Returns `true` if any worker has ever passed its checks.
+    pub(crate) fn has_passed(&self) -> bool {
+        *self.passed.borrow()
+    }
+
+    /// Notes the state that the registry reports for a worker, which may show that the worker has passed its checks.
+    fn observe_state(&self, state: v1::worker::State) {
+        use v1::worker::State;
+        if matches!(state, State::Ready | State::Available | State::Busy) && !self.has_passed() {
+            self.passed.send_replace(true);
+        }
     }
 
     /// Returns all workers, ordered by name.

@@ -2,6 +2,8 @@
 //!
 //! The file contains `ok`, or the same reason that `/readyz` gives. It can be left over from an earlier process, so a
 //! reader removes it first. A running agent writes it again within a second.
+//!
+//! Unlike `/readyz`, the file does not wait for a worker's first checks, which can include building a root template.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

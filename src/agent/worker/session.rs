@@ -566,6 +566,7 @@ impl SessionManager {
                 continue;
             };
 
+            self.workers.observe_state(message.state());
             if let Some(token) = Assignment::passed(message) {
                 self.workers.context().cleaner.passed(&handle.name, token);
             }

@@ -9,6 +9,7 @@
 //!   names.json        the worker names that the agent has generated
 //!   replicas.json     the cluster's replicas, if they differ from `endpoints` (a cache that the client library keeps)
 //!   readiness         whether the agent serves a worker, for `remuda join` (see `readiness_file`)
+//!   passed, retired   whether a worker has passed its checks, and whether all are retired (see `markers`)
 //!   facts/W.json      the pool and persistent state of local worker W (see `state::Facts`)
 //! ```
 //!
