@@ -65,6 +65,7 @@ spec:
   template:
     metadata: {labels: *labels}
     spec:
+      automountServiceAccountToken: false
       # Run each replica on its own node, so that a node failure affects only one.
       affinity:
         podAntiAffinity:

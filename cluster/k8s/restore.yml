@@ -6,6 +6,7 @@ metadata:
   name: restore
 spec:
   restartPolicy: Never
+  automountServiceAccountToken: false
   # As process 1, `sleep` ignores SIGTERM, so there is no point in waiting for it.
   terminationGracePeriodSeconds: 1
   securityContext: {runAsNonRoot: true, runAsUser: 7400, runAsGroup: 7400, fsGroup: 7400, seccompProfile: {type: RuntimeDefault}}

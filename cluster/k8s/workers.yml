@@ -7,6 +7,9 @@ metadata:
   labels: &labels {app.kubernetes.io/name: remuda-workers}
 spec:
   selector: {matchLabels: *labels}
+  # Stop an old pod only after a new one has become ready.
+  strategy:
+    rollingUpdate: {maxUnavailable: 0}
   template:
     metadata: {labels: *labels}
     spec:
@@ -20,6 +23,19 @@ spec:
         - name: agent
           image: remuda
           imagePullPolicy: IfNotPresent
+          # An agent whose workers have all retired writes the file `retired`, which fails the liveness probe. The next
+          # container starts with an empty state directory, and so joins as a new agent with new workers.
+          command:
+            - sh
+            - -euc
+            - |
+              state=/var/lib/remuda/agent
+              if [ -e $state/retired ]; then
+                find $state -mindepth 1 -maxdepth 1 ! -name retired -exec rm -rf --one-file-system {} +
+                rm $state/retired
+              fi
+              exec remuda "$@"
+            - remuda
           args: [agent, --config, /etc/remuda/agent.toml]
           env:
             - name: POD_NAMESPACE
@@ -32,7 +48,13 @@ spec:
           ports:
             - {name: jobs, containerPort: 7500}
             - {name: admin, containerPort: 7501}
-          # A pod is ready while it serves a worker, so a rollout with bad settings does not replace the working pods.
+          livenessProbe:
+            exec: {command: [test, '!', -e, /var/lib/remuda/agent/retired]}
+            periodSeconds: 5
+            # A job that overloads the node must not cause a restart.
+            timeoutSeconds: 600
+            failureThreshold: 2
+          # A pod becomes ready once its worker has passed its checks, so broken pods do not replace the working ones.
           readinessProbe:
             httpGet: {path: /readyz, port: admin, scheme: HTTPS}
             periodSeconds: 5

@@ -338,11 +338,17 @@ impl ServerConfig {
     /// Returns the `host:port` of the admin port. Other machines can reach it only if it listens on a non-loopback
     /// address.
     pub fn admin_endpoint(&self) -> String {
-        // Use the peer host, because the client endpoint may be a load balancer.
         let listens = self.listen.admin;
         let peer = self.peer_endpoint();
-        let host = parse_endpoint(&peer).map(|(host, _)| host).filter(|_| listens.ip().is_unspecified());
-        host.map_or_else(|| listens.to_string(), |host| format!("{host}:{}", listens.port()))
+        let Some((peer_host, _)) = parse_endpoint(&peer).filter(|_| listens.ip().is_unspecified()) else {
+            return listens.to_string();
+        };
+
+        // The client endpoint may be a load balancer. Use its host only if that is the peer host with a longer domain,
+        // as on Kubernetes, where the short name resolves only within the namespace.
+        let client = self.client_endpoint();
+        let qualified = parse_endpoint(&client).filter(|(host, _)| host.starts_with(&format!("{peer_host}.")));
+        format!("{}:{}", qualified.map_or(peer_host, |(host, _)| host), listens.port())
     }
 
     /// Returns `true` if the admin port uses TLS, which it does when TLS is configured and the port is not on loopback.

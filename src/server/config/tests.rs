@@ -124,6 +124,11 @@ fn advertises_the_address_of_the_admin_port() {
     assert_eq!(admin(&[]), "127.0.0.1:7402");
     assert_eq!(admin(&[("listen.admin", "0.0.0.0:7402")]), "10.0.0.1:7402");
     assert_eq!(admin(&[("listen.admin", "0.0.0.0:7402"), ("advertise.peer", "r-1:7401")]), "r-1:7402");
+    for (client, expected) in [("r-1.ci.svc:7400", "r-1.ci.svc:7402"), ("r-10:7400", "r-1:7402"), ("lb:80", "r-1:7402")]
+    {
+        let flags = [("listen.admin", "0.0.0.0:7402"), ("advertise.peer", "r-1:7401"), ("advertise.client", client)];
+        assert_eq!(admin(&flags), expected);
+    }
     assert_eq!(admin(&[("listen.admin", "10.0.0.9:80")]), "10.0.0.9:80");
     let has_tls = |address| {
         let flags = [("listen.admin", address), ("tls.cert", "c"), ("tls.key", "k"), ("tls.ca", "a")];
