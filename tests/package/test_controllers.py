@@ -1,4 +1,4 @@
-"""Runs the controllers of managed hosts and of CI runners through their systemd units."""
+"""Runs the controllers of managed hosts and of CI runners, and the trace exporter, through their systemd units."""
 
 import base64
 import json
@@ -49,6 +49,7 @@ def test_hosts_controller_creates_and_deletes_a_host(cleanup: ExitStack, small_c
 
     controller.run("apt-get remove --yes remuda")
     assert controller.show(unit, "ActiveState") == "inactive"
+    controller.run("apt-get purge --yes remuda")
     assert not list(controller.path("/etc/systemd/system").glob("*.wants/remuda-*"))
 
 
@@ -83,3 +84,30 @@ def test_runners_keep_their_job_through_a_restart(small_cluster: Deployment) -> 
     controller.path("/usr/sbin/policy-rc.d").unlink()
     controller.install()
     assert controller.show(unit, "InvocationID") != before
+
+
+def test_trace_exporter_is_restarted_and_reports_an_absent_collector(small_cluster: Deployment) -> None:
+    machine = small_cluster.replicas[0]
+    unit = "remuda-traces"
+    token = small_cluster.run("remuda account create traces --role viewer")
+    [variables] = code_blocks(read_page("operations/tracing.md"), "## Run as a service", "ini")
+    variables = variables.replace("...", token).replace("collector.example.com", "127.0.0.1")
+
+    machine.write("/etc/remuda/traces.env", variables.replace("http://", ""), 0o600)
+    assert not machine.succeeds(f"systemctl start {unit}")
+    machine.write("/etc/remuda/traces.env", variables, 0o600)
+    machine.run(f"systemctl enable --now {unit}")
+
+    def exporters_with_spans() -> int:
+        lines = machine.run(f"journalctl --unit {unit} --output json").splitlines()
+        return len({json.loads(line)["_PID"] for line in lines if "cannot send spans" in line})
+
+    small_cluster.run("remuda run --pool ci --wait 3m -- true")
+    until(lambda: exporters_with_spans() == 1, SETTLE_TIMEOUT)
+    machine.run(f"kill -KILL {machine.show(unit, 'MainPID')}")
+    until(lambda: exporters_with_spans() == 2, SETTLE_TIMEOUT)
+    machine.install()
+    until(lambda: exporters_with_spans() == 3, SETTLE_TIMEOUT)
+
+    machine.run("apt-get remove --yes remuda")
+    assert machine.show(unit, "ActiveState") == "inactive"
