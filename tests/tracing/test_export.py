@@ -1,6 +1,7 @@
 """Tests `remuda traces export` and the trace context of `remuda run` against real clusters."""
 
 import json
+import os
 import re
 import shutil
 import signal
@@ -283,18 +284,19 @@ def test_export_resumes_when_an_absent_collector_appears(dev: Dev) -> None:
 def test_long_outage_loses_nothing(dev: Dev, receiver: Receiver) -> None:
     library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
     if not library:
+        assert not os.environ.get("CI"), "libfaketime is not installed"
         pytest.skip("libfaketime is not installed")
     clock = dev.file("clock", "+0")
     receiver.failures = [503] * 1000
     variables = {"LD_PRELOAD": str(library), "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
-    exporter = start_exporter(dev, receiver.url, OTEL_EXPORTER_OTLP_TIMEOUT="0", **variables)
+    exporter = start_exporter(dev, receiver.url, **variables)
     until(lambda: receiver.request_times, what="the first request")
 
     dev.file("later", "+10h").replace(clock)
     until(lambda: re.search(r"seconds=36\d\d\d|dropped", exporter.log.read_text()), what="ten hours to pass")
     assert "dropped" not in exporter.log.read_text()
     receiver.failures = []
-    until(lambda: receiver.trace("first"), what="the trace")
+    until(lambda: "first" in receiver.jobs(), what="the trace")
     exporter.stop()
 
 
