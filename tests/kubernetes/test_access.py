@@ -1,6 +1,6 @@
 """The installation requires TLS and accounts, and gives its pods and jobs no more access than the manual says."""
 
-from installation import WORKERS, Installation
+from installation import REPLICAS, WORKERS, Installation
 from jobs import RUN
 
 
@@ -8,6 +8,17 @@ def test_clients_need_tls_and_an_account(site: Installation) -> None:
     command = ["--endpoints", "remuda-0.remuda.remuda.svc:7400", "pool", "list"]
     assert "TLS_FAILED" in site.try_run(*command).stderr
     assert "TOKEN_NEEDED" in site.try_run("--ca", "certs/ca.pem", *command).stderr
+
+
+def test_certificate_covers_the_names_of_the_service(site: Installation) -> None:
+    for name in ["remuda.remuda.svc", "remuda.remuda.svc.cluster.local", "remuda-0.remuda.remuda.svc.cluster.local"]:
+        result = site.try_run("--ca", "certs/ca.pem", "--endpoints", f"{name}:7400", "pool", "list")
+        assert "TOKEN_NEEDED" in result.stderr
+
+
+def test_pods_have_no_token_for_the_kubernetes_api(site: Installation) -> None:
+    for pod in (site.pods(REPLICAS) | site.pods(WORKERS)).values():
+        assert not [volume for volume in pod["spec"]["volumes"] if "projected" in volume]
 
 
 def test_jobs_cannot_read_the_join_token(site: Installation) -> None:
