@@ -164,6 +164,13 @@ def test_jobs_that_their_holders_did_not_return_have_traces(dev: Dev, receiver: 
     assert all(SECRET.encode() not in export.body for export in receiver.exports)
 
 
+def test_job_that_could_not_start_has_a_trace(dev: Dev, receiver: Receiver) -> None:
+    assert dev.try_run("acquire", "--job=typo", "--wait=1m", "--", "/missing/program").returncode == 127
+    dev.until("default/w-1", "AVAILABLE")
+    export_once(dev, receiver.url)
+    assert receiver.trace("typo")["job"].status.code == Status.STATUS_CODE_ERROR
+
+
 def test_only_a_valid_context_is_continued(dev: Dev, receiver: Receiver) -> None:
     valid = f"00-{TRACE}-{CALLER}-01"
     invalid = ["", "a,b=c", valid.upper(), f"{valid}-x", f"ff{valid[2:]}", valid.replace(CALLER, "0" * 16)]
@@ -334,6 +341,8 @@ def test_retry_after_also_delays_the_next_spans(dev: Dev, receiver: Receiver) ->
 def test_messages_of_the_collector_are_logged(dev: Dev, receiver: Receiver) -> None:
     receiver.response.partial_success.error_message = "nearly full"
     assert "nearly full" in export_once(dev, receiver.url)
+    receiver.failures = [Reply(200, b"", LOGIN_PAGE.headers)]
+    assert "check that spans arrive" in export_once(dev, receiver.url)
 
     # This message has the same field for its text as google.rpc.Status.
     refusal = Status(message="bad tenant").SerializeToString()
@@ -341,6 +350,7 @@ def test_messages_of_the_collector_are_logged(dev: Dev, receiver: Receiver) -> N
         Reply(400, refusal, {"content-type": "application/x-protobuf"}),
         Reply(500, refusal, {"content-type": "application/x-protobuf"}),
         Reply(200, b'{"partialSuccess": {"rejectedSpans": "1", "errorMessage": "bad tenant"}}', {}),
+        Reply(200, b'{"partial_success": {"rejected_spans": 1, "error_message": "bad tenant"}}', {}),
     ]:
         receiver.failures = [reply]
         assert "bad tenant" in export_once(dev, receiver.url, status=1)

@@ -252,13 +252,14 @@ impl Exporter {
     async fn read_job(&self, ended: &EndedReturn, read: Option<ReadOptions>) -> Result<Option<FinishedJob>, Error> {
         let request = GetReturnRequest { name: ended.name.clone(), read, wait: None };
         let worker_return = self.client.request(request).await?.ret.unwrap_or_default();
-        // A grant that was cancelled before its client saw it is returned without an outcome.
-        if worker_return.cause == "RETURNED" && worker_return.outcome() == JobOutcome::Unspecified {
-            return Ok(None);
-        }
+        let has_no_outcome = worker_return.cause == "RETURNED" && worker_return.outcome() == JobOutcome::Unspecified;
 
-        let found =
-            self.client.request(GetJobRequest { worker: ended.worker.clone(), epoch: ended.epoch, read }).await?;
+        let request = GetJobRequest { worker: ended.worker.clone(), epoch: ended.epoch, read };
+        let found = match self.client.request(request).await {
+            // A cancelled grant has neither an outcome nor a job record. A job that could not start has a record.
+            Err(error) if has_no_outcome && error.code() == Code::NotFound => return Ok(None),
+            found => found?,
+        };
         Ok(found.job.filter(|job| job.return_name == ended.name).map(|job| FinishedJob {
             cluster: found.header.unwrap_or_default().cluster_id,
             job,

@@ -15,6 +15,7 @@ use super::otlp::{ExportTraceServiceResponse, RpcStatus};
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
 /// The maximum length of a collector's message, which keeps a log line readable.
 const MAX_MESSAGE_CHARS: usize = 500;
+const NOT_PROTOBUF: &str = "the response is not protobuf: check that spans arrive";
 
 /// The result of one request to the collector.
 #[derive(Debug, PartialEq)]
@@ -44,6 +45,10 @@ impl Outcome {
             None => Self::Refused { reason: reason.clone() },
         };
         match status.as_u16() {
+            // Some web frameworks give an empty response this type by default.
+            200..=299 if body.is_empty() && content_type.starts_with("text/html") => {
+                Self::Accepted { rejected: 0, message: NOT_PROTOBUF.to_owned() }
+            }
             200..=299 => Self::from_success(body, text).unwrap_or_else(|| Self::Unusable {
                 reason: format!("{reason}, but not with OTLP: check that the endpoint is an OTLP/HTTP receiver"),
             }),
@@ -71,10 +76,10 @@ impl Outcome {
 
         // A backend may store the spans and respond with JSON or "OK". Retrying would send it duplicates forever.
         let json: serde_json::Value = serde_json::from_str(text?).unwrap_or_default();
-        let result = &json["partialSuccess"];
-        let rejected = result["rejectedSpans"].to_string().trim_matches('"').parse().unwrap_or(0);
-        let message =
-            result["errorMessage"].as_str().unwrap_or("the response is not protobuf: check that spans arrive");
+        let result = json.get("partial_success").unwrap_or(&json["partialSuccess"]);
+        let rejected = result.get("rejected_spans").unwrap_or(&result["rejectedSpans"]);
+        let rejected = rejected.to_string().trim_matches('"').parse().unwrap_or(0);
+        let message = result.get("error_message").unwrap_or(&result["errorMessage"]).as_str().unwrap_or(NOT_PROTOBUF);
         Some(Self::Accepted { rejected, message: shorten(message) })
     }
 }
