@@ -58,7 +58,7 @@ groups:
           summary: Prometheus cannot scrape the leader, which is the only replica that reports health checks. Configure it to scrape every replica.
 
       # The alerts about pools only add a delay to the verdict that `remuda needs` and the console show. No replica reports it during
-      # an election, so this rule then keeps the recent problems, and the gap does not reset the `for` timers.
+      # an election, so the rules then keep the recent values, and the gap does not reset the `for` timers.
       - record: remuda:pool_problems:max
         expr: |
           max by (job, namespace, pool, kind) (
@@ -68,7 +68,11 @@ groups:
 
       # The delay allows for a host that reboots, or a pod that replaces its worker.
       - alert: RemudaPoolUnableToServe
-        expr: max by (job, namespace, pool) (remuda_pool_status{status="UNABLE"}) > 0
+        expr: |
+          max by (job, namespace, pool) (
+            remuda_pool_status{status="UNABLE"}
+            or (last_over_time(remuda_pool_status{status="UNABLE"}[5m]) unless on (job, namespace) remuda_pool_status)
+          ) > 0
         for: 3m
         labels:
           severity: critical
@@ -77,7 +81,10 @@ groups:
 
       # The workers are retried every minute, so a short outage ends before this fires.
       - alert: RemudaPoolOutage
-        expr: max by (job, namespace, pool) (remuda_pool_outage) > 0
+        expr: |
+          max by (job, namespace, pool) (
+            remuda_pool_outage or (last_over_time(remuda_pool_outage[5m]) unless on (job, namespace) remuda_pool_outage)
+          ) > 0
         for: 3m
         labels:
           severity: critical
@@ -85,7 +92,7 @@ groups:
           summary: 'Most workers of {{ $labels.pool }} fail the same check. Run `remuda needs` to see which.'
 
       - alert: RemudaHostsFailing
-        expr: max by (job, namespace, pool) (remuda_hosts_failing) > 0
+        expr: max by (job, namespace, pool) (remuda:pool_problems:max{kind=~"HOSTS_.*"}) > 0
         for: 15m
         labels:
           severity: warning

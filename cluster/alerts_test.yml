@@ -203,7 +203,7 @@ tests:
   # A provider fails for twenty minutes.
   - interval: 1m
     input_series:
-      - series: 'remuda_hosts_failing{job="remuda", instance="r1", pool="ci"}'
+      - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="HOSTS_FAILING"}'
         values: '1+0x20 0'
     alert_rule_test:
       - {alertname: RemudaHostsFailing, eval_time: 14m}
@@ -287,11 +287,12 @@ tests:
             exp_annotations:
               summary: Workers of ci are in Maintenance and need repair. List them with `remuda worker list --state maintenance`.
 
-  # A pool cannot serve for five minutes. One of its problems ends just before its alert would fire, and another stays.
+  # A pool cannot serve for five minutes, with an election in between.
+  # One of its problems ends just before its alert would fire, and another stays.
   - interval: 1m
     input_series:
       - series: 'remuda_pool_status{job="remuda", instance="r1", pool="ci", status="UNABLE"}'
-        values: '1+0x4 0+0x70'
+        values: '1 1 stale 1 1 0+0x70'
       - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="AGENT_SILENT"}'
         values: '1+0x13 stale'
       - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="PROBE_SUSPENDED"}'

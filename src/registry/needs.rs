@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::id::{AgentId, PoolId, WorkerId};
-use crate::model::worker::{AuditInfo, MaintenanceReason, Worker, WorkerState};
+use crate::model::worker::{AuditInfo, Cause, MaintenanceReason, Worker, WorkerState};
 use crate::scheduling::waiter::WaitKey;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
@@ -27,6 +27,37 @@ pub use verdict::{PoolStatus, PoolVerdict};
 const FORGOTTEN_WORKER_DELAY: Millis = Millis::hours(24);
 /// The maximum number of problems of one kind that are listed for a pool.
 const MAX_LISTED_PROBLEMS: usize = 100;
+
+/// The start time of an absence whose start is not recorded. It sorts after all known times.
+const UNKNOWN_START: LogTime = LogTime::MAX;
+
+/// The reason why a worker that is leased or being cleaned cannot be expected to take the next job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Impediment {
+    /// The worker's agent went silent during the lease.
+    Silent,
+    /// An operator has cordoned the worker.
+    Cordoned,
+    /// The worker has left Maintenance only for an automatic retry.
+    Retrying,
+    /// The worker is entering service, and has yet to pass its checks.
+    Unchecked,
+}
+
+impl Impediment {
+    pub(crate) fn from_worker(worker: &Worker) -> Option<Self> {
+        match &worker.state {
+            WorkerState::Busy(_) if worker.session.is_none() => Some(Self::Silent),
+            WorkerState::Busy(_) | WorkerState::Cleaning(_) if worker.cordon.is_some() => Some(Self::Cordoned),
+            WorkerState::Cleaning(cleaning) => match cleaning.cause {
+                Cause::Retry => Some(Self::Retrying),
+                Cause::Joined | Cause::Reconnected | Cause::Resumed => Some(Self::Unchecked),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+}
 
 /// The reason why a worker will not return to service on its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +76,9 @@ impl OutOfServiceReason {
     pub(crate) fn from_worker(worker: &Worker) -> Option<(Self, LogTime)> {
         match &worker.state {
             WorkerState::Lost { .. } => Some((Self::Silent(worker.agent.clone()), worker.entered.at)),
+            WorkerState::Busy(_) if worker.session.is_none() => {
+                Some((Self::Silent(worker.agent.clone()), UNKNOWN_START))
+            }
             WorkerState::Maintenance(maintenance) => match (&maintenance.audit, maintenance.retry_at) {
                 (Some(audit), _) => Some((Self::ByOperator, audit.at)),
                 (None, None) => Some((Self::Failed, worker.entered.at)),
@@ -242,7 +276,7 @@ impl State {
         let alone = (count == 1 && kind != NeedKind::AgentSilent).then(|| WorkerId::new(pool.clone(), name.clone()));
         let subject = alone.as_ref().map_or(subject, |worker| worker.name.clone());
         let detail = alone.as_ref().and_then(|id| self.workers.get(id)).map(out_of_service_detail).unwrap_or_default();
-        let since = Some(*since);
+        let since = Some(*since).filter(|since| *since != UNKNOWN_START);
         (count > 0).then(|| Need { kind, pool: pool.clone(), subject, detail, worker: alone, count, since })
     }
 }

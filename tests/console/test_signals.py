@@ -13,7 +13,7 @@ import pytest
 from browser import Browser, Tab
 from partitioned import PartitionedCluster as Cluster
 from prometheus import MONITORING, TOOLS, Prometheus
-from remuda_testbed import until
+from remuda_testbed import Dev, until
 from remuda_testbed.machine import Process
 from remuda_testbed.manual import read_page
 
@@ -41,6 +41,10 @@ Progress = Callable[[], object] | None
 
 def wait_for_queue(cluster: Cluster, length: int) -> None:
     until(lambda: len(cluster.query("pool", "waiting").get("waiters", [])) == length, what=f"{length} waiting jobs")
+
+
+def pool_status(cluster: Cluster) -> str:
+    return cluster.query("needs")["verdicts"][0]["status"]
 
 
 def hold_worker(cluster: Cluster) -> Process:
@@ -101,7 +105,7 @@ def scaled_to_zero(cluster: Cluster) -> Progress:
 
     def scale_out() -> None:
         wait_for_queue(cluster, 1)
-        assert cluster.query("needs")["verdicts"][0]["status"] == "BUSY"
+        assert pool_status(cluster) == "BUSY"
         cluster.start_agent()
 
     return scale_out
@@ -110,6 +114,8 @@ def scaled_to_zero(cluster: Cluster) -> Progress:
 def broken_autoscaler(cluster: Cluster) -> None:
     scaled_to_zero(cluster)
     assert cluster.try_run(*RUN, "--wait", "1s", "--", "true").returncode == 125
+    assert pool_status(cluster) == "DEGRADED"
+    cluster.run("pool", "update", "ci", "--set", "hosts.max_wait=500ms")
 
 
 def cut_off_follower(cluster: Cluster) -> None:
@@ -264,3 +270,36 @@ def test_agent_is_ready_from_its_first_passed_check(cluster: Cluster) -> None:
     cluster.agent.stop()
     cluster.start_agent()
     until(lambda: is_agent_ready(cluster), what="the restarted agent to be ready")
+
+
+def test_replacing_a_broken_host_does_not_end_the_report(cluster: Cluster) -> None:
+    set_probe(cluster, "false")
+    cluster.start_agent(on_stop="finish")
+    cluster.wait_for_worker("maintenance")
+    cluster.agent.stop()
+    assert pool_status(cluster) == "UNABLE"
+
+    repaired = cluster.directory / "repaired"
+    hook = f"cleaning.hooks.clean.command=['sh', '-c', 'until [ -e {repaired} ]; do sleep 0.1; done']"
+    cluster.run("pool", "update", "ci", "--set", "health.probes=[]", "--set", hook)
+    cluster.start_agent()
+    cluster.wait_for_worker("cleaning")
+    assert pool_status(cluster) == "UNABLE"
+
+    repaired.touch()
+    until(lambda: pool_status(cluster) == "SERVING", what="the pool to recover")
+
+
+def test_jobs_of_one_kind_are_turned_away_while_other_workers_are_free() -> None:
+    with Dev(workers=1) as cluster:
+        cluster.agent("card", gpu="yes")
+        cluster.until("default/card", "AVAILABLE")
+        cluster.run("worker", "cordon", "card")
+
+        for selector, status in [("gpu=typo", 0), ("gpu=yes", 10)]:
+            assert cluster.try_run("run", "--selector", selector, "--wait", "1s", "--", "true").returncode == 125
+            cluster.run("run", "--wait-clean", "--", "true")
+            assert cluster.try_run("needs").returncode == status
+
+        cluster.run("worker", "uncordon", "card")
+        until(lambda: cluster.try_run("needs").returncode == 0, what="the report to end")

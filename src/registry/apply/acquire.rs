@@ -65,7 +65,6 @@ impl Entry<'_> {
         let free =
             if pending || held_back.is_some() { None } else { self.choose_workers(acquire, count, requester, &spec) };
         if let Some(workers) = free {
-            self.record_immediate_grant(&acquire.pool);
             // The outcome of a multi-worker acquire is kept for a fixed time, rather than until its leases are renewed.
             let mark = mark.filter(|_| count == 1);
             let mut grants = workers.iter().map(|worker| {

@@ -153,7 +153,6 @@ impl<'a> Entry<'a> {
     ) -> WorkerState {
         let moment = self.moment;
         let kind = to.kind();
-        let retired = if let WorkerState::Retired { reason, .. } = &to { Some(*reason) } else { None };
         let (left, agent, session, elapsed) = self.state.change_worker(id, |worker| {
             let from = worker.state.kind();
             assert_eq!(next(from, step), Some(kind), "{id}: no step {step} from {from}");
@@ -183,10 +182,10 @@ impl<'a> Entry<'a> {
             self.state.cold.put_evidence(&mut self.state.pending, id, evidence);
         }
 
-        if let Some(reason) = retired {
+        if kind == StateKind::Retired {
             self.state.set_failed_check(id, None);
-            self.record_retirement(&id.pool, reason);
         }
+        self.record_transition(id, kind);
         // A clean worker is offered in the same entry unless it is cordoned, so `Pass` releases no reservations.
         if IN_SERVICE_STATES.contains(&from) && !IN_SERVICE_STATES.contains(&kind) && step != Step::Pass {
             self.release_unsatisfiable(id);

@@ -3,10 +3,13 @@
 //! A pool without workers and without a queue may be idle on purpose, or may be failing every job. This record lets the
 //! pool's verdict tell the two apart. No command's result depends on it.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use crate::id::PoolId;
 use crate::model::worker::RetiredReason;
+use crate::scheduling::selector::Selector;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
@@ -15,21 +18,27 @@ use crate::time::{LogTime, Millis};
 const TURNED_AWAY_REPORTED_FOR: Millis = Millis::mins(15);
 
 /// A pool's record of past jobs and workers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PoolActivity {
-    /// The latest series of jobs whose wait expired while no worker was free.
+    /// The latest series of jobs whose wait expired while no matching worker was free.
     pub(crate) turned_away: Option<TurnedAway>,
     /// Why and when the last worker retired, the last time that this left the pool without workers.
     pub(crate) emptied: Option<(RetiredReason, LogTime)>,
+    /// Whether the last working worker failed its checks, and none has passed since.
+    pub(crate) is_failing: bool,
     pub(crate) ended_jobs: JobTotals,
 }
 
 /// A series of jobs that gave up waiting for a worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TurnedAway {
     pub(crate) jobs: u64,
+    /// The time at which the first job began to wait.
     pub(crate) first: LogTime,
+    /// The time at which the last job gave up.
     pub(crate) last: LogTime,
+    /// The workers that the last job asked for.
+    pub(crate) selector: Arc<Selector>,
 }
 
 /// The number of a pool's jobs that have ended in each [way](crate::job::JobEnd).
@@ -49,8 +58,8 @@ pub struct JobTotals {
 
 impl PoolActivity {
     /// Returns the jobs that were turned away, or `None` if the last of them no longer counts.
-    pub(crate) fn recently_turned_away(&self, now: LogTime) -> Option<TurnedAway> {
-        self.turned_away.filter(|series| now < series.last + TURNED_AWAY_REPORTED_FOR)
+    pub(crate) fn recently_turned_away(&self, now: LogTime) -> Option<&TurnedAway> {
+        self.turned_away.as_ref().filter(|series| now < series.last + TURNED_AWAY_REPORTED_FOR)
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::{Detail, MAX_LISTED_PROBLEMS, Need, NeedKind};
+use super::{Detail, Impediment, MAX_LISTED_PROBLEMS, Need, NeedKind};
 use crate::id::{PoolId, WaiterId};
 use crate::model::activity::{PoolActivity, TurnedAway};
 use crate::model::pool::Pool;
@@ -79,7 +79,7 @@ impl State {
             state: self,
             pool: self.pool(pool)?,
             index: self.index.pools.get(pool)?,
-            activity: self.activity.get(pool).copied().unwrap_or_default(),
+            activity: self.activity.get(pool).cloned().unwrap_or_default(),
             host_problems: self.host_problems(pool),
             now,
         };
@@ -113,7 +113,7 @@ struct QueueSummary {
 impl Assessment<'_> {
     fn into_verdict(self) -> PoolVerdict {
         let queue = self.summarize_queue();
-        let has_workers = self.index.working_count() > 0;
+        let has_workers = self.has_workers();
         let is_unable = !has_workers && !self.may_be_without_workers(&queue);
 
         let shortage = if is_unable {
@@ -146,11 +146,23 @@ impl Assessment<'_> {
 
     /// Returns `true` if the pool's lack of workers is intended, and has not harmed a job.
     fn may_be_without_workers(&self, queue: &QueueSummary) -> bool {
-        let has_failed_jobs = self.activity.recently_turned_away(self.now).is_some() || !queue.unsatisfiable.is_empty();
+        // A job that gives up before an autoscaler had time to react does not prove that none would.
+        let turned_away = self.activity.recently_turned_away(self.now);
+        let has_failed_jobs = !queue.unsatisfiable.is_empty()
+            || turned_away.is_some_and(|series| series.last.since(series.first) >= self.pool.spec.hosts.max_wait);
         if has_failed_jobs || !self.host_problems.is_empty() || self.state.pool_outage(&self.pool.id).is_some() {
             return false;
         }
-        self.can_get_managed_host() || (self.index.non_retired_count() == 0 && self.unplanned_retirement().is_none())
+
+        let has_ended_badly = self.activity.is_failing || self.unplanned_retirement().is_some();
+        self.can_get_managed_host() || (self.index.non_retired_count() == 0 && !has_ended_badly)
+    }
+
+    /// Returns `true` if a worker can be expected to take the next job. In a failing pool, new workers count only once
+    /// they pass, so that the pool does not seem to recover each time that a broken host is replaced.
+    fn has_workers(&self) -> bool {
+        self.index.working_count() > 0
+            || (self.index.impeded_count(Impediment::Unchecked) > 0 && !self.activity.is_failing)
     }
 
     /// Returns `true` if the pool's controller is starting a host, or can add or replace one.
@@ -166,9 +178,7 @@ impl Assessment<'_> {
     fn expects_autoscaler(&self) -> bool {
         let was_scaled_in =
             self.index.non_retired_count() == 0 && matches!(self.activity.emptied, Some((RetiredReason::Departed, _)));
-        self.index.working_count() == 0
-            && self.host_problems.is_empty()
-            && (was_scaled_in || self.can_get_managed_host())
+        !self.has_workers() && self.host_problems.is_empty() && (was_scaled_in || self.can_get_managed_host())
     }
 
     /// Describes how the pool lost its last worker, and gives the time. Returns `None` if the pool still has workers, or
@@ -223,12 +233,17 @@ impl Assessment<'_> {
         summary
     }
 
-    /// Reports that jobs wait too long, or that they have given up and the pool still has no free worker.
+    /// Reports that jobs wait too long, or that they have given up and no worker is free for them yet.
     fn small_pool_problem(&self, queue: &QueueSummary) -> Option<Need> {
         if queue.oldest_eligible.is_some_and(|arrival| self.is_overdue(arrival)) {
             return Some(self.need(NeedKind::PoolTooSmall, Detail::Nothing, queue.eligible, queue.oldest_eligible));
         }
-        let series = self.activity.recently_turned_away(self.now).filter(|_| self.count(StateKind::Available) == 0)?;
+        let series = self.activity.recently_turned_away(self.now)?;
+        let mut free_classes = self.index.best_free.values().map(|class| &self.index.classes[class]);
+        if free_classes.any(|class| series.selector.matches(&class.labels)) {
+            return None;
+        }
+
         let detail = Detail::Text(describe_turned_away(series).into());
         Some(self.need(NeedKind::PoolTooSmall, detail, series.jobs, Some(series.first)))
     }
@@ -237,16 +252,20 @@ impl Assessment<'_> {
     fn no_workers_problem(&self) -> Need {
         let retirement = self.unplanned_retirement();
         let turned_away = self.activity.recently_turned_away(self.now);
+        let impeded = |impediment| self.index.impeded_count(impediment);
         let absent = [
-            (self.count(StateKind::Lost), "lost"),
-            (self.count(StateKind::Maintenance) + self.index.retrying, "in Maintenance"),
-            (self.count(StateKind::Ready), "cordoned"),
+            (self.count(StateKind::Lost) + impeded(Impediment::Silent), "lost"),
+            (self.count(StateKind::Maintenance) + impeded(Impediment::Retrying), "in Maintenance"),
+            (self.count(StateKind::Ready) + impeded(Impediment::Cordoned), "cordoned"),
+            (impeded(Impediment::Unchecked), "not checked yet"),
         ];
 
         let absent = absent.iter().filter(|(count, _)| *count > 0);
         let mut parts: Vec<_> = absent.map(|(count, state)| format!("{count} {state}")).collect();
         if parts.is_empty() {
-            parts.push(retirement.map_or("no agent offers a worker", |(description, _)| description).to_owned());
+            let otherwise =
+                if self.activity.is_failing { "the last worker failed its checks" } else { "no agent offers a worker" };
+            parts.push(retirement.map_or(otherwise, |(description, _)| description).to_owned());
         }
         parts.extend(turned_away.map(describe_turned_away));
 
@@ -268,6 +287,7 @@ impl Assessment<'_> {
     }
 }
 
-fn describe_turned_away(series: TurnedAway) -> String {
-    format!("{} {} gave up waiting", series.jobs, if series.jobs == 1 { "job" } else { "jobs" })
+fn describe_turned_away(series: &TurnedAway) -> String {
+    let text = format!("{} {} gave up waiting", series.jobs, if series.jobs == 1 { "job" } else { "jobs" });
+    if series.selector.requirements.is_empty() { text } else { format!("{text}, last for {}", series.selector.typed()) }
 }

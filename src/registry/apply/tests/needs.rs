@@ -4,6 +4,7 @@ use super::{Group, acquire, worker};
 use crate::command::{Command, Operation};
 use crate::id::PoolId;
 use crate::model::lease::JobOutcome;
+use crate::model::pool::PoolSpec;
 use crate::needs::{Detail, Need, NeedKind, PoolStatus};
 use crate::scheduling::selector::{Condition, Requirement, Selector};
 use crate::time::{LogTime, Millis};
@@ -22,11 +23,27 @@ fn status(group: &Group) -> PoolStatus {
 
 /// Returns a pool of two workers that counts every wait as too long.
 fn impatient_pool() -> Group {
-    let mut group = Group::with_workers();
-    let mut spec = crate::pool::PoolSpec::clone(&group.state.pool(&"ci".into()).expect("the pool exists").spec);
+    let mut spec = PoolSpec::default();
     spec.hosts.max_wait = Millis(0);
-    group.ok(Command::UpdatePool { pool: "ci".into(), spec: spec.into(), etag: None, actor: "me".into() });
-    group
+    Group::upgraded(spec, 2)
+}
+
+#[test]
+fn leased_workers_that_cannot_take_the_next_job_do_not_count() {
+    let mut group = Group::with_workers();
+    group.acquire("j1");
+    group.acquire("j2");
+    group.operate("w1", Operation::Cordon);
+    assert_eq!(status(&group), PoolStatus::Busy);
+    group.operate("w2", Operation::Cordon);
+    assert_eq!(status(&group), PoolStatus::Unable);
+    group.operate("w2", Operation::Uncordon);
+    assert_eq!(status(&group), PoolStatus::Busy);
+
+    let session = group.row("w1").session.expect("the worker has an agent session");
+    group.ok(Command::EndSession { session });
+    assert_eq!(counted(&group), [(NeedKind::NoWorkers, 2), (NeedKind::AgentSilent, 2)]);
+    assert_eq!((status(&group), needs(&group)[1].since), (PoolStatus::Unable, None));
 }
 
 #[test]
@@ -45,8 +62,8 @@ fn queue_needs_attention_only_after_max_wait() {
 }
 
 #[test]
-fn job_that_gave_up_is_reported_until_another_gets_a_worker_at_once() {
-    let mut group = Group::with_workers();
+fn job_that_gave_up_is_reported_until_a_worker_is_free() {
+    let mut group = Group::upgraded(PoolSpec::default(), 2);
     let (first, epoch) = group.acquire("j1");
     group.acquire("j2");
     group.ok(acquire("j3", Millis::secs(1)));
@@ -65,7 +82,7 @@ fn job_that_gave_up_is_reported_until_another_gets_a_worker_at_once() {
 
 #[test]
 fn pool_that_used_up_its_workers_stays_unable_after_their_records_are_gone() {
-    let mut group = Group::with_workers();
+    let mut group = Group::upgraded(PoolSpec::default(), 2);
     let session = group.row("w1").session.expect("the worker has an agent session");
     for job in ["j1", "j2"] {
         let (leased, epoch) = group.acquire(job);

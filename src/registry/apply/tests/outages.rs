@@ -180,7 +180,9 @@ fn worker_failing_while_others_pass_runs_out_of_retries() {
         let mut pool = Simulation::new(probed_spec(), workers, workers);
         pool.outage(Millis::hours(3), fault, affected);
         assert_eq!(pool.given_up("w0"), Some(NoRetryReason::RetriesSpent));
-        assert_eq!(pool.group.need_kinds(), [NeedKind::WorkersOutOfService]);
+        let mut expected = Vec::from_iter((affected == workers).then_some(NeedKind::NoWorkers));
+        expected.push(NeedKind::WorkersOutOfService);
+        assert_eq!(pool.group.need_kinds(), expected);
         assert_eq!(pool.pool_events, [""; 0]);
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::model::failure_policy::{Culprit, Strikes};
 use crate::model::worker::{Cause, MaintenanceReason, Offer, RetiredReason, StateKind, Worker, WorkerState};
-use crate::needs::OutOfServiceReason;
+use crate::needs::{Impediment, OutOfServiceReason};
 use crate::time::LogTime;
 
 /// The values under which the in-memory indexes list a worker. The index of workers by agent is maintained separately.
@@ -16,7 +16,7 @@ pub(crate) struct WorkerIndexKeys {
     pub(super) offer: Option<Offer>,
     pub(super) idle: Option<LogTime>,
     pub(super) idle_checking: bool,
-    pub(super) retrying: bool,
+    pub(super) impediment: Option<Impediment>,
     pub(super) frozen: Option<u64>,
     /// The additional index keys of a worker that has failures or is out of service, or `None` for most workers.
     pub(super) rare: Option<Box<FailureIndexKeys>>,
@@ -53,7 +53,7 @@ impl WorkerIndexKeys {
             offer,
             idle,
             idle_checking: cleaning.is_some_and(|cleaning| cleaning.cause == Cause::IdleCheck),
-            retrying: cleaning.is_some_and(|cleaning| cleaning.cause == Cause::Retry),
+            impediment: Impediment::from_worker(worker),
             frozen: cleaning.map(|cleaning| cleaning.generation),
             rare: if is_in_service_without_failures(worker) { None } else { FailureIndexKeys::from_worker(worker) },
         }
@@ -75,7 +75,8 @@ impl WorkerIndexKeys {
 /// Returns `true` if a worker is in service and has no recorded failures.
 fn is_in_service_without_failures(worker: &Worker) -> bool {
     let in_use = match worker.state.kind() {
-        StateKind::Cleaning | StateKind::Available | StateKind::Busy => true,
+        StateKind::Cleaning | StateKind::Available => true,
+        StateKind::Busy => worker.session.is_some(),
         StateKind::Ready => worker.cordon.is_none(),
         StateKind::Maintenance | StateKind::Lost | StateKind::Retired => false,
     };

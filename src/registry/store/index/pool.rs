@@ -8,7 +8,7 @@ use crate::id::WorkerId;
 use crate::limits;
 use crate::model::failure_policy::{Culprit, breaker_time_slot};
 use crate::model::worker::{MaintenanceReason, Offer, StateKind};
-use crate::needs::OutOfServiceReason;
+use crate::needs::{Impediment, OutOfServiceReason};
 use crate::scheduling::affinity::FreeWorkersByCache;
 use crate::scheduling::queue::count_in_service;
 use crate::scheduling::selector::Labels;
@@ -37,8 +37,8 @@ pub(crate) struct PoolIndex {
     pub(crate) idle: BTreeSet<(LogTime, WorkerId)>,
     /// The number of workers that are being cleaned and checked again because they were idle for a long time.
     pub(crate) idle_checking: u64,
-    /// The number of workers that have left Maintenance only to be cleaned and checked again automatically.
-    pub(crate) retrying: u64,
+    /// The number of workers with each [`Impediment`], in the order of its variants.
+    pub(crate) impeded: [u64; 4],
     /// The number of workers that each probe or step sent to Maintenance, by the time slot of their latest failure.
     pub(crate) strikes: BTreeMap<Culprit, BTreeMap<u64, u64>>,
     /// The connected workers that are in Maintenance only because of one probe, by probe name.
@@ -100,7 +100,9 @@ impl PoolIndex {
             self.idle.remove(&(at, id.clone()));
         }
         self.idle_checking -= u64::from(keys.idle_checking);
-        self.retrying -= u64::from(keys.retrying);
+        if let Some(impediment) = keys.impediment {
+            self.impeded[impediment as usize] -= 1;
+        }
         if let Some(generation) = keys.frozen {
             let runs = self.frozen.get_mut(&generation).expect("every open run is counted");
             *runs -= 1;
@@ -179,7 +181,9 @@ impl PoolIndex {
     pub(super) fn add_to_counters(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
         self.counts[keys.kind as usize] += 1;
         self.idle_checking += u64::from(keys.idle_checking);
-        self.retrying += u64::from(keys.retrying);
+        if let Some(impediment) = keys.impediment {
+            self.impeded[impediment as usize] += 1;
+        }
         if let Some(generation) = keys.frozen {
             *self.frozen.entry(generation).or_default() += 1;
         }
@@ -212,10 +216,13 @@ impl PoolIndex {
         limit.saturating_sub(self.idle_checking)
     }
 
-    /// Returns the number of workers in service, without those that are being retried. A broken pool would otherwise
-    /// seem to recover during each retry.
+    /// Returns the number of workers that are free, or will be after their job or a routine cleaning.
     pub(crate) fn working_count(&self) -> u64 {
-        count_in_service(&self.counts) - self.retrying
+        count_in_service(&self.counts) - self.impeded.iter().sum::<u64>()
+    }
+
+    pub(crate) fn impeded_count(&self, impediment: Impediment) -> u64 {
+        self.impeded[impediment as usize]
     }
 
     /// Returns the number of workers that are not Retired.

@@ -283,7 +283,7 @@ export function describeNeed(need) {
     AGENT_SILENT: () => ({
       state: "LOST",
       subject: `${plural(count, "worker")} of ${pool}`,
-      text: `${count === 1 ? "is" : "are"} lost: their host has been silent for ${ago}.`,
+      text: `${count === 1 ? "is" : "are"} lost: their host ${since ? `has been silent for ${ago}` : "is silent"}.`,
       href: hostUrl(pool, subject),
       link: "See the host",
     }),
