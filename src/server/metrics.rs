@@ -86,7 +86,7 @@ impl Metrics {
         let ours = registry.sub_registry_with_prefix("remuda");
         let build_info = Family::<_, Gauge>::default();
         build_info.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
-        ours.register("build_info", "Always 1. The label gives the running version", build_info);
+        ours.register("build_info", per_replica_help("Always 1. The label gives the running version"), build_info);
         pools.register(ours);
         let connections = ClientConnections::default();
         connections.register(ours, per_replica_help);
