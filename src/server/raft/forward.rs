@@ -162,12 +162,19 @@ impl Node {
     /// Asks another member for its status. If `lost_leader_term` is not 0, the request also reports that this replica
     /// considers the leader of that term faulty.
     pub(super) async fn request_status(&self, id: u64, lost_leader_term: u64) -> Result<peer::StatusResponse, String> {
-        let (mut client, caller) = self.peer_client(id)?;
-        let sent_at = Instant::now();
-        let call = client.status(peer::StatusRequest { caller: Some(caller), lost_leader_term });
-        let result = tokio::time::timeout(STATUS_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
+        let call = || async move {
+            let (mut client, caller) = self.peer_client(id)?;
+            let response = client.status(peer::StatusRequest { caller: Some(caller), lost_leader_term });
+            tokio::time::timeout(STATUS_TIMEOUT, response).await.map_err(|_| "no answer in time".to_owned())
+        };
+
+        let mut sent_at = Instant::now();
+        let mut result = call().await?;
         if result.as_ref().is_err_and(|status| status.code() == tonic::Code::FailedPrecondition) {
+            // The connection may date from a time when the member's name resolved to another replica.
             self.channels().disconnect(&self.peer_address(id)?.0);
+            sent_at = Instant::now();
+            result = call().await?;
         }
 
         let status = result.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())?;
