@@ -1,4 +1,4 @@
-//! What a pool remembers about jobs and workers that have left it.
+//! The record that a pool keeps of jobs and workers that have left it.
 //!
 //! A pool without workers and without a queue may be idle on purpose, or may be failing every job. This record lets the
 //! pool's verdict tell the two apart. No command's result depends on it.

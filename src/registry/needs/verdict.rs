@@ -181,8 +181,8 @@ impl Assessment<'_> {
         !self.has_workers() && self.host_problems.is_empty() && (was_scaled_in || self.can_get_managed_host())
     }
 
-    /// Describes how the pool lost its last worker, and gives the time. Returns `None` if the pool still has workers, or
-    /// if an operator or the worker's agent removed it.
+    /// Describes how the pool lost its last worker, and gives the time. Returns `None` if the pool still has workers,
+    /// or if an operator or the worker's agent removed it.
     fn unplanned_retirement(&self) -> Option<(&'static str, LogTime)> {
         let (reason, at) = self.activity.emptied.filter(|_| self.index.non_retired_count() == 0)?;
         let description = match reason {
