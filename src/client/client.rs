@@ -45,6 +45,8 @@ pub struct Client {
     pub(crate) warn: fn(&str),
     /// Whether calls carry the client's access token, if it has one.
     sends_token: bool,
+    /// Whether a call is moved as soon as probes suggest that its replica is faulty.
+    leaves_faulty_replicas: bool,
 }
 
 pub(crate) struct ClientInner {
@@ -119,7 +121,7 @@ impl Client {
 
     pub(crate) fn from_inner(inner: Arc<ClientInner>) -> Self {
         let warn = |message: &str| tracing::warn!("{message}");
-        Self { inner, streams: None, holder: Arc::default(), warn, sends_token: true }
+        Self { inner, streams: None, holder: Arc::default(), warn, sends_token: true, leaves_faulty_replicas: true }
     }
 
     /// Returns a clone of this client that sends no access token. Its calls are unary, because opening a shared stream
@@ -291,7 +293,7 @@ impl Client {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            match self.fetch_all_pages(request.clone()).await {
+            match self.fetch_all_pages(request.clone(), attempts > 1).await {
                 // The replica that held the pages has failed or discarded them, so restart the listing.
                 Err(e) if e.is("PAGE_EXPIRED") && attempts < MAX_LIST_ATTEMPTS => {}
                 done => return done,
@@ -299,15 +301,21 @@ impl Client {
         }
     }
 
-    async fn fetch_all_pages<R: Paged>(&self, mut request: R) -> Result<R::Answer, Error> {
+    async fn fetch_all_pages<R: Paged>(&self, mut request: R, is_restart: bool) -> Result<R::Answer, Error> {
         let first = self.request_with(CallOptions::default(), request.clone()).await?;
         let mut merged = first.answer;
-        let url = first.url;
+
+        // A page token is only valid at the replica that issued it. Large pages can make every replica seem faulty, so
+        // a list that has already started over waits for its replica.
+        let client = Self { leaves_faulty_replicas: !is_restart, ..self.clone() };
+        let mut call_options = CallOptions { first: Some(first.url), ..CallOptions::default() };
+        if is_restart {
+            call_options.attempt = call_options.total;
+        }
+
         while !R::next_page(&merged).is_empty() {
             request.at_page(R::next_page(&merged).to_owned());
-            // A page token is only valid at the replica that issued it.
-            let call_options = CallOptions { first: Some(url.clone()), ..CallOptions::default() };
-            let page = self.request_with(call_options, request.clone()).await?;
+            let page = client.request_with(call_options.clone(), request.clone()).await?;
             R::join(&mut merged, page.answer);
         }
         Ok(merged)
@@ -340,7 +348,16 @@ impl Client {
         F: FnMut(Attempt) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        retry::call(&self.inner.endpoints, &self.inner.clock, purpose, timeouts, self.sends_token, send).await
+        retry::call(
+            &self.inner.endpoints,
+            &self.inner.clock,
+            purpose,
+            timeouts,
+            self.sends_token,
+            self.leaves_faulty_replicas,
+            send,
+        )
+        .await
     }
 
     /// Allocates a request id for a write. The cluster rejects the request once `lifetime` has elapsed on its

@@ -173,13 +173,14 @@ pub struct CallResponse<T> {
 }
 
 /// Invokes `send` for one endpoint after another until the call succeeds, is refused or times out. The attempts carry
-/// the client's access token if `sends_token` is `true`.
+/// the client's access token if `sends_token` is `true`. Probes end an attempt early only if `leaves_faulty_replicas`.
 pub(crate) async fn call<T, F, Fut>(
     endpoints: &Endpoints,
     clock: &LogClock,
     purpose: Purpose,
     timeouts: &CallOptions,
     sends_token: bool,
+    leaves_faulty_replicas: bool,
     mut send: F,
 ) -> Result<CallResponse<T>, Error>
 where
@@ -236,7 +237,7 @@ where
         let result = tokio::select! {
             biased;
             result = tokio::time::timeout(timeout, sending) => result.map_err(|_| timeout_error(&url, timeout)),
-            () = wait_until_faulty(endpoints, &url, purpose, timing) =>
+            () = wait_until_faulty(endpoints, &url, purpose, timing), if leaves_faulty_replicas =>
                 Err(faulty_replica_error(&url, Outcome::Unknown)),
         };
 

@@ -137,3 +137,25 @@ async fn sticky_client_returns_to_its_first_replica_once_that_is_healthy() {
     assert_eq!(client.endpoints().return_home().await.as_ref(), Some(&home_url));
     assert_eq!(client.endpoints().choose(&[]).unwrap().url, home_url);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_ends_although_every_replica_is_slow_to_send_a_page() {
+    let replicas = [Replica::start().await, Replica::start().await];
+    for replica in &replicas {
+        let own_token = replica.url();
+        replica.scripts.list_pools.set(move |request, _| {
+            let next_page_token = if request.page_token.is_empty() {
+                own_token.clone()
+            } else if request.page_token == own_token {
+                tokio::task::block_in_place(|| std::thread::sleep(CallOptions::default().attempt.mul_f64(1.2)));
+                String::new()
+            } else {
+                return Err(error(Code::Aborted, "PAGE_EXPIRED", "absent"));
+            };
+            Ok(v1::ListPoolsResponse { header: header(1), pools: vec![v1::Pool::default()], next_page_token })
+        });
+    }
+
+    let client = Client::new(replicas.iter().map(Replica::url)).unwrap();
+    assert_eq!(client.list(v1::ListPoolsRequest::default()).await.unwrap().pools.len(), 2);
+}

@@ -14,6 +14,7 @@ from grpc import ChannelConnectivity, StatusCode
 from remuda import _fork, _rpc
 from remuda._cluster import Cluster
 from remuda._connections import PINNED_AGENT_ENDPOINT, Link, agent_address
+from remuda._timeouts import wait_for
 from remuda._tls import fetch_certificate
 from remuda._token import is_loopback
 from remuda._tunnel import MAX_CHUNK_BYTES, Tunnel
@@ -112,7 +113,7 @@ class _Route:
             channel = self._relayed.channel
             if channel.get_state() is not ChannelConnectivity.READY:
                 await self._port.offer(await Tunnel.open(cluster, proof))
-                await asyncio.wait_for(channel.channel_ready(), CONNECT_TIMEOUT)
+                await wait_for(channel.channel_ready(), CONNECT_TIMEOUT)
         except asyncio.TimeoutError:
             return Unavailable(UNREACHABLE, "the TLS handshake timed out", StatusCode.UNAVAILABLE)
         except Error as exc:

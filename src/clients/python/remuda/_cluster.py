@@ -11,7 +11,7 @@ import math
 import os
 import time
 from collections.abc import Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Generic, TypeVar, cast
@@ -99,6 +99,8 @@ class CallOptions:
     first_endpoint: str | None = None
     anonymous: bool = False
     """Whether to leave out the client's access token."""
+    leaves_faulty_replicas: bool = True
+    """Whether the call is moved as soon as probes suggest that its replica is faulty."""
 
     @classmethod
     def for_wait(cls, wait: float) -> "CallOptions":
@@ -338,8 +340,9 @@ class _RetriedCall(Generic[A]):
         is_first_contact = not self._has_effect and not self._cluster.endpoints.has_served_within(endpoint, math.inf)
         timing = FIRST_CONTACT if may_hurry and is_first_contact else CALL
         headers: dict[str, str | bytes] = {}
+        probing = self._cluster.abandoning_if_faulty(endpoint, self._purpose, timing, "unknown")
         try:
-            with self._cluster.abandoning_if_faulty(endpoint, self._purpose, timing, "unknown"):
+            with probing if self._options.leaves_faulty_replicas else nullcontext():
                 response = await send(
                     link, self._request, self._response_type, timeout, metadata=self._metadata, response_headers=headers
                 )

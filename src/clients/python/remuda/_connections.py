@@ -27,6 +27,7 @@ import grpc
 from remuda import _fork
 from remuda._endpoints import address
 from remuda._resolve import KnownAddresses
+from remuda._timeouts import wait_for
 from remuda._tls import SystemTrust, Trust, fetch_certificate
 from remuda.errors import Error, Outcome, error
 
@@ -296,7 +297,7 @@ async def _drain_completions(peer: str) -> None:
     channel = _open_connection(peer, None, OPTIONS).channel
     try:
         with suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(channel.wait_for_state_change(grpc.ChannelConnectivity.READY), DRAIN_TIMEOUT)
+            await wait_for(channel.wait_for_state_change(grpc.ChannelConnectivity.READY), DRAIN_TIMEOUT)
     finally:
         await channel.close()
 

@@ -14,6 +14,7 @@ from remuda._backoff import Backoff
 from remuda._cluster import Cluster
 from remuda._probe import CALL, STREAM
 from remuda._rpc import Stream
+from remuda._timeouts import wait_for
 from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Unavailable
 from remuda.v1.event_pb2 import Event, WatchEventsRequest, WatchEventsResponse
 from remuda.v1.pool_pb2 import ListPoolsRequest, ListPoolsResponse
@@ -101,7 +102,7 @@ class Events:
                 return
         try:
             with self._cluster.abandoning_if_faulty(self._endpoint, "watches", STREAM):
-                message = await asyncio.wait_for(self._stream.read(), IDLE_TIMEOUT)
+                message = await wait_for(self._stream.read(), IDLE_TIMEOUT)
         except asyncio.TimeoutError:
             problem = f"{self._endpoint} sent nothing for {IDLE_TIMEOUT:g} s"
             raise Unavailable(DEADLINE_PASSED, problem, StatusCode.DEADLINE_EXCEEDED) from None

@@ -20,6 +20,7 @@ from remuda._lease import Lease, log
 from remuda._outage import Outage
 from remuda._output import Output, Source
 from remuda._signals import SIGKILL, SIGTERM
+from remuda._timeouts import wait_for
 from remuda._token import is_loopback
 from remuda.agent.v1 import execution_pb2
 from remuda.errors import UNREACHABLE, Error, LeaseLost, Unavailable, invalid
@@ -194,7 +195,7 @@ class Execution:
             return
         request = execution_pb2.SignalExecutionRequest(**self._identifier, signal=number)
         with suppress(Error, asyncio.TimeoutError):
-            await asyncio.wait_for(self._call(request, execution_pb2.SignalExecutionResponse), CLEANUP_TIMEOUT)
+            await wait_for(self._call(request, execution_pb2.SignalExecutionResponse), CLEANUP_TIMEOUT)
 
     async def deliver_signal(
         self, number: int, following: "asyncio.Task[Any]", *, close_stdout: bool = False, close_stderr: bool = False

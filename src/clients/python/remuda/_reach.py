@@ -19,6 +19,7 @@ from remuda._connections import agent_address
 from remuda._execution import Execution
 from remuda._lease import Lease, log
 from remuda._output import Output, Sink
+from remuda._timeouts import wait_for
 from remuda._token import is_loopback
 from remuda.errors import Error
 from remuda.v1 import lease_pb2
@@ -72,7 +73,7 @@ async def return_unused(lease: Lease, outcome: str = "JOB_OUTCOME_SUCCESS") -> N
     if lease.is_over or _fork.is_forked_child():
         return
     with suppress(Error, asyncio.TimeoutError):
-        await asyncio.wait_for(lease.give_back(outcome, None, not_started=True), RETURN_TIMEOUT)
+        await wait_for(lease.give_back(outcome, None, not_started=True), RETURN_TIMEOUT)
     lease.is_over = True
 
 
@@ -105,7 +106,7 @@ async def _acquire_replacement(
     responds = False
     try:
         with suppress(asyncio.TimeoutError):
-            responds = await asyncio.wait_for(_agent_responds(other[0]), AGENT_RESPONSE_TIMEOUT)
+            responds = await wait_for(_agent_responds(other[0]), AGENT_RESPONSE_TIMEOUT)
     finally:
         if not responds:
             # The network may be at fault, so do not report a failure of this worker.

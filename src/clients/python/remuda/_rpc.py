@@ -12,6 +12,7 @@ from grpc import ChannelConnectivity
 from remuda import _fork
 from remuda._connections import Link, check_process, closed_error
 from remuda._release import RELEASE_HEADER
+from remuda._timeouts import wait_for
 from remuda._tls import DIAGNOSIS_TIMEOUT, diagnose_tls_failure
 from remuda._token import Metadata
 from remuda.agent.v1 import execution_pb2
@@ -83,7 +84,7 @@ class Stream(Generic[M]):
             call = _fork.protect(method(request, metadata=(*metadata, RELEASE_HEADER)))
             link.connection.count_until_done(call)
         try:
-            await asyncio.wait_for(call.wait_for_connection(), timeout)
+            await wait_for(call.wait_for_connection(), timeout)
         except grpc.aio.AioRpcError as exc:
             raise from_rpc(exc, link.peer) from None
         except asyncio.TimeoutError:
@@ -125,7 +126,7 @@ async def connect(link: Link, timeout: float) -> None:
     if link.channel.get_state(try_to_connect=True) is ChannelConnectivity.READY:
         return
     with suppress(asyncio.TimeoutError):
-        if await asyncio.wait_for(_wait_until_connected(link.channel), timeout):
+        if await wait_for(_wait_until_connected(link.channel), timeout):
             return
     if link.channel.get_state() is ChannelConnectivity.SHUTDOWN:
         raise closed_error("absent")

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from grpc import StatusCode
 
+from remuda._timeouts import wait_for
 from remuda.errors import TLS_FAILED, TLS_ONLY, UNREACHABLE, error, invalid
 
 # The timeouts in seconds for fetching an agent's certificate, and for a diagnosis, which delays trying the next replica.
@@ -103,7 +104,7 @@ async def fetch_certificate(peer: str, digest: str) -> bytes:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     try:
-        presented = await asyncio.wait_for(_peer_certificate(peer, context), HANDSHAKE_TIMEOUT)
+        presented = await wait_for(_peer_certificate(peer, context), HANDSHAKE_TIMEOUT)
     except (OSError, asyncio.TimeoutError):
         raise error(UNREACHABLE, f"{peer}: no connection", StatusCode.UNAVAILABLE) from None
     if hashlib.sha256(presented).hexdigest() != digest:
@@ -118,8 +119,8 @@ async def diagnose_tls_failure(peer: str, roots: bytes | None, *, check_hostname
         if roots:
             context = _context_trusting(roots)
             context.check_hostname = check_hostname
-            await asyncio.wait_for(_peer_certificate(peer, context), DIAGNOSIS_TIMEOUT)
-        elif TLS_ONLY in await asyncio.wait_for(_plain_text_response(peer), DIAGNOSIS_TIMEOUT):
+            await wait_for(_peer_certificate(peer, context), DIAGNOSIS_TIMEOUT)
+        elif TLS_ONLY in await wait_for(_plain_text_response(peer), DIAGNOSIS_TIMEOUT):
             return f"{TLS_ONLY}: pass the cluster's CA as `ca`, or set REMUDA_CACERT"
     except ssl.SSLCertVerificationError as exc:
         return f"its certificate is not accepted: {exc.verify_message}"

@@ -12,6 +12,7 @@ from remuda import _fork, _rpc
 from remuda._cluster import Cluster
 from remuda._connections import Link
 from remuda._release import RELEASE_HEADER
+from remuda._timeouts import wait_for
 from remuda.agent.v1.execution_pb2 import LeaseProof
 from remuda.errors import DEADLINE_PASSED, UNREACHABLE, Error, Unavailable, from_rpc
 from remuda.v1.relay_pb2 import RelayToAgentRequest, RelayToAgentResponse
@@ -48,7 +49,7 @@ class Tunnel:
             timeout = min(deadline - time.monotonic(), ATTEMPT_TIMEOUT)
             token = cluster.token.metadata
             try:
-                return await asyncio.wait_for(cls._open_at(cluster, endpoint, proof), timeout)
+                return await wait_for(cls._open_at(cluster, endpoint, proof), timeout)
             except asyncio.TimeoutError:
                 cluster.endpoints.mark_failed(endpoint)
             except Error as exc:

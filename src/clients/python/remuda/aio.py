@@ -259,16 +259,18 @@ class Client:
         request = worker_pb2.ListWorkersRequest(
             parent=pool and _pool_name(pool), selector=_format_selector(selector), page_size=1000
         )
-        for _ in range(LISTS - 1):
+        for attempt in range(LISTS - 1):
             try:
-                return await self._list_all_pages(request)
+                return await self._list_all_pages(request, is_restart=attempt > 0)
             except Error as exc:
                 # The replica that issued the page token is gone, so start over.
                 if exc.reason != "PAGE_EXPIRED":
                     raise
-        return await self._list_all_pages(request)
+        return await self._list_all_pages(request, is_restart=True)
 
-    async def _list_all_pages(self, request: worker_pb2.ListWorkersRequest) -> list[worker_pb2.Worker]:
+    async def _list_all_pages(
+        self, request: worker_pb2.ListWorkersRequest, *, is_restart: bool
+    ) -> list[worker_pb2.Worker]:
         request.page_token = ""
         workers: list[worker_pb2.Worker] = []
         options = CallOptions()
@@ -278,8 +280,10 @@ class Client:
             request.page_token = page.response.next_page_token
             if not request.page_token:
                 return workers
-            # A page token is valid only at the replica that issued it.
-            options = CallOptions(first_endpoint=page.endpoint)
+            # A page token is valid only at the replica that issued it. Large pages can make every replica seem faulty,
+            # so a list that has already started over waits for its replica.
+            timeout = options.total if is_restart else options.attempt
+            options = CallOptions(attempt=timeout, first_endpoint=page.endpoint, leaves_faulty_replicas=not is_restart)
 
     def events(
         self, parent: str = "", *, selector: Selector = "", since: str | int | None = None, follow: bool = True

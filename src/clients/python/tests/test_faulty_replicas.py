@@ -6,18 +6,21 @@ The timeouts are far longer than any test waits, so only probes can move a call.
 import asyncio
 import socket
 import threading
+import time
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 from fake import HEADER, Refusal, Replica, grant
 
-from remuda import Error
+from remuda import Error, connect
 from remuda._cluster import CallOptions, Cluster
 from remuda._events import Events
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
 from remuda.v1.event_pb2 import Event, WatchEventsRequest, WatchEventsResponse
 from remuda.v1.header_pb2 import ResponseHeader
 from remuda.v1.lease_pb2 import AcquireWorkerRequest, AcquireWorkerResponse
+from remuda.v1.worker_pb2 import ListWorkersResponse
 
 NO_LEADER = Refusal("UNAVAILABLE", "NO_LEADER")
 STALE = GetTimeResponse(header=ResponseHeader(cluster_id="test", log_time_ms=1_000_000, stale=True))
@@ -126,3 +129,22 @@ def test_watch_resumes_elsewhere_when_its_replica_is_cut_off(start, holding, mon
 
     assert run([holding.endpoint, healthy.endpoint], watch).revision == 10
     assert healthy.requests["WatchEvents"][0].resume_token == "t1"
+
+
+def test_a_list_ends_although_every_replica_seems_faulty_while_it_sends_a_page(start):
+    replicas = []
+
+    def list_workers(number, request, _):
+        if request.page_token not in ("", str(number)):
+            return Refusal("ABORTED", "PAGE_EXPIRED")
+        if request.page_token:
+            replicas[number].scripts["GetTime"] = [STALE]
+            replicas[1 - number].scripts["GetTime"] = [GetTimeResponse(header=HEADER)]
+            time.sleep(3)
+        return ListWorkersResponse(
+            header=HEADER, workers=[{}], next_page_token="" if request.page_token else str(number)
+        )
+
+    replicas += [start(ListWorkers=partial(list_workers, number)) for number in range(2)]
+    with connect([replica.endpoint for replica in replicas]) as client:
+        assert len(client.workers()) == 2
