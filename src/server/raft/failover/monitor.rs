@@ -77,6 +77,8 @@ struct LeaderObservations {
     /// The send time of the first probe since the leader's last response.
     probing_since: Option<Instant>,
     failed_probes: u32,
+    /// Whether another follower has found the leader faulty since its last response.
+    is_reported: bool,
 }
 
 impl LeaderObservations {
@@ -91,6 +93,7 @@ impl LeaderObservations {
             probe_due_at: None,
             probing_since: None,
             failed_probes: 0,
+            is_reported: false,
         }
     }
 
@@ -179,6 +182,7 @@ impl LeaderMonitor {
     pub(super) fn peer_lost_leader(&mut self, term: u64, now: Instant) {
         if let Some(leader) = self.leader_of(term) {
             leader.schedule_probe(now);
+            leader.is_reported = true;
         }
     }
 
@@ -201,6 +205,7 @@ impl LeaderMonitor {
     pub(super) fn response_received(&mut self, term: u64) {
         let Some(leader) = self.leader_of(term) else { return };
         leader.has_responded = true;
+        leader.is_reported = false;
         leader.probe_due_at = None;
         leader.probing_since = None;
         leader.failed_probes = 0;
@@ -294,7 +299,11 @@ impl LeaderMonitor {
     }
 
     fn probe_deadline(&self, leader: &LeaderObservations, now: Instant) -> Option<Instant> {
-        Some(self.deadline(leader.probing_since?, self.timeout / 2, now))
+        let since = leader.probing_since?;
+        // An idle follower probes only once another has given up. That one has already waited for the grace period.
+        let already_waited =
+            if leader.is_reported { self.delays.margin(since).min(self.timeout / 2) } else { Duration::ZERO };
+        Some(self.deadline(since, self.timeout / 2, now) - already_waited)
     }
 
     fn is_stalled(&self, leader: &LeaderObservations, now: Instant) -> bool {

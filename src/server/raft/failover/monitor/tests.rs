@@ -203,6 +203,12 @@ fn a_delay_that_is_over_adds_at_most_half_a_timeout() {
     follower.monitor.probe_sent(TERM, follower.now);
     assert_eq!([follower.heartbeats(4, 100), follower.heartbeats(1, 100)], [None, Some(Fault::Unreachable)]);
 
+    // Two followers that probe one after the other do not both add it.
+    let mut follower = recovered_follower();
+    follower.monitor.peer_lost_leader(TERM, follower.now);
+    follower.monitor.probe_sent(TERM, follower.now);
+    assert_eq!([follower.heartbeats(2, 100), follower.heartbeats(1, 100)], [None, Some(Fault::Unreachable)]);
+
     let mut follower = recovered_follower();
     assert_eq!([follower.wait(749), follower.wait(1)], [None, Some(Fault::Silent)]);
 
