@@ -35,7 +35,7 @@ CONSOLE = {
 DEMAND_QUERY = re.findall(r"```promql\n(.*?)```", read_page("operations/fleets.md"), re.DOTALL)[1]
 PANELS = {panel["title"]: panel for panel in json.loads((MONITORING / "dashboard.json").read_text())["panels"]}
 
-# What happens by itself while a job waits, such as the end of another job.
+# An event that occurs while a job waits, such as the end of another job.
 Progress = Callable[[], object] | None
 
 

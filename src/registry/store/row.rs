@@ -122,7 +122,7 @@ pub enum Table {
     ControllerSeen = 40,
     /// The obligations of removed workers and of resources that no worker stands for, by their names.
     Inheritance = 41,
-    /// What each pool remembers about jobs and workers that have left it.
+    /// Each pool's record of the jobs and workers that have left it.
     PoolActivity = 42,
 }
 

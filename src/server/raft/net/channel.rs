@@ -69,7 +69,7 @@ impl Channels {
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Like [`Channels::client`], but for calls that may send enough data to fill the link.
+    /// Returns a client for calls to `endpoint` that may send enough data to fill the link.
     pub(in crate::raft) fn bulk_client(
         &self,
         endpoint: &str,

@@ -75,7 +75,7 @@ pub async fn send(
     send_with(|parts| client.install_snapshot(parts).boxed(), caller, vote, snapshot, rebuild).await
 }
 
-/// Like [`send`], but for any kind of client. `start_call` makes the call that carries the parts.
+/// Sends a snapshot through any kind of client. `start_call` makes the call that carries the parts.
 pub(super) async fn send_with<'a>(
     start_call: impl FnOnce(Parts) -> Call<'a>,
     caller: peer::Caller,
