@@ -38,6 +38,7 @@ use crate::files::{ReloadingFiles, trusted_cas};
 use crate::joint_tasks::JointTasks;
 use crate::listen::{Connection, TrustedCas};
 use crate::pem_file::PemFile;
+use crate::proxy::Proxy;
 use crate::resolve::{Resolved, resolve_host};
 use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider};
 
@@ -216,6 +217,23 @@ impl Dialer {
             result => result,
         }
     }
+
+    /// Connects to the host and port of `uri` through `proxy`. Every error names the proxy.
+    async fn dial_through(&self, proxy: &Proxy, uri: &Uri, connect_timeout: Duration) -> Result<Connection, DialError> {
+        let side = self.tls.current().await;
+        let tunnel = proxy.open_tunnel(uri, connect_timeout).await?;
+        let stream = side.secure(uri, tunnel).await.map_err(|error| {
+            let message = format!("{error} (through the proxy {proxy})");
+            DialError { message, ..error }.with_reload_error(self.refused())
+        })?;
+
+        if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
+            let advice = "if the proxy inspects TLS, exempt this address";
+            let message = format!("HTTP/2 is not available through the proxy {proxy}: {advice}");
+            return Err(DialError { kind: DialErrorKind::NoHttp2, message });
+        }
+        Ok(Connection::secure(TlsStream::Client(stream), side.trust.as_ref()))
+    }
 }
 
 /// Returns a channel like [`Dialer::connect`], but without TLS.
@@ -240,16 +258,31 @@ pub fn connect_with_guard<G: Send + Unpin + 'static>(
     connect_timeout: Duration,
     guard: impl Fn() -> G + Send + 'static,
 ) -> Channel {
+    connect_through(None, endpoint, dialer, connect_timeout, guard)
+}
+
+/// Creates a channel like [`connect_with_guard`], whose connections go through `proxy` if it is given.
+pub fn connect_through<G: Send + Unpin + 'static>(
+    proxy: Option<&Proxy>,
+    endpoint: &Endpoint,
+    dialer: Option<&Dialer>,
+    connect_timeout: Duration,
+    guard: impl Fn() -> G + Send + 'static,
+) -> Channel {
+    let proxy = proxy.cloned();
     let dialer = dialer.cloned();
     let endpoint = endpoint.clone().executor(JointTasks::default());
 
     endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| {
         let dialer = dialer.clone();
+        let proxy = proxy.clone();
         let guard = guard();
         async move {
-            let connection = match dialer {
-                Some(dialer) => dialer.dial(uri, connect_timeout).await?,
-                None => dial_plain(&uri, connect_timeout).await.map(Connection::plain)?,
+            let connection = match (dialer, proxy) {
+                (Some(dialer), Some(proxy)) => dialer.dial_through(&proxy, &uri, connect_timeout).await?,
+                (Some(dialer), None) => dialer.dial(uri, connect_timeout).await?,
+                (None, Some(proxy)) => proxy.open_tunnel(&uri, connect_timeout).await.map(Connection::plain)?,
+                (None, None) => dial_plain(&uri, connect_timeout).await.map(Connection::plain)?,
             };
 
             // The connection owns this closure, and with it the guard.
@@ -317,7 +350,7 @@ async fn resolve_uri(uri: &Uri) -> Result<Resolved, DialError> {
     resolved.map_err(|error| DialError { kind: DialErrorKind::Unreachable, message: format!("dns error: {error}") })
 }
 
-async fn dial_plain(uri: &Uri, connect_timeout: Duration) -> Result<TcpStream, DialError> {
+pub(crate) async fn dial_plain(uri: &Uri, connect_timeout: Duration) -> Result<TcpStream, DialError> {
     connect_tcp(uri, &resolve_uri(uri).await?, connect_timeout).await
 }
 
@@ -350,21 +383,30 @@ fn finish_config(mut config: ClientConfig) -> Arc<ClientConfig> {
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}")]
 pub struct DialError {
-    kind: DialErrorKind,
-    message: String,
+    pub(crate) kind: DialErrorKind,
+    pub(crate) message: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DialErrorKind {
+pub(crate) enum DialErrorKind {
     /// The server could not be reached or did not respond in time.
     Unreachable,
     /// The server does not speak TLS.
     NotTls,
     /// One side does not accept the other's certificate.
     CertificateRejected,
+    /// The TLS handshake through a proxy did not select HTTP/2.
+    NoHttp2,
+    /// The proxy does not accept the credentials or the destination.
+    ProxyRefused,
 }
 
 impl DialError {
+    /// Returns `true` if a proxy did not accept the credentials or the destination, so that a retry would fail too.
+    pub fn is_proxy_refusal(&self) -> bool {
+        self.kind == DialErrorKind::ProxyRefused
+    }
+
     /// Appends the error from reloading the certificate files, if any, because it may be the cause of this one.
     fn with_reload_error(mut self, reload_error: Option<TlsError>) -> Self {
         if let Some(why) = reload_error {
@@ -391,7 +433,8 @@ pub fn tls_mismatch(error: &(dyn std::error::Error + 'static)) -> Option<String>
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<DialError>() {
-            return (error.kind != DialErrorKind::Unreachable).then(|| error.to_string());
+            let is_mismatch = !matches!(error.kind, DialErrorKind::Unreachable | DialErrorKind::ProxyRefused);
+            return is_mismatch.then(|| error.to_string());
         }
         // A TLS-only port rejects a plaintext HTTP/2 client with this GOAWAY code.
         if let Some(error) = error.downcast_ref::<h2::Error>()

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::UnixTime;
-use rustls::{CertificateError, Error, InvalidMessage};
+use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
 /// Describes a failed TLS handshake for users. The text calls the peer "it", as in "it did not present a certificate",
 /// so the caller should name the peer first.
@@ -13,6 +13,7 @@ pub(crate) fn describe_handshake_error(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(problem) => describe_certificate_error(problem),
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => "it speaks plain text, not TLS".to_owned(),
+        Error::AlertReceived(AlertDescription::NoApplicationProtocol) => "it does not offer HTTP/2".to_owned(),
         Error::AlertReceived(alert) => {
             format!("it rejected this host's certificate or TLS version: {alert:?}")
         }

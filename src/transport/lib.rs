@@ -4,6 +4,7 @@
 //!   files.rs ─ loads and reloads certificates ─┬─> listen.rs  accepts connections: TLS, plaintext, or both
 //!                                              └─> dial.rs    opens connections: trusting a CA or a pinned certificate
 //!   pem_file.rs       parses certificates and keys: pem.rs splits the file, format_hints.rs diagnoses other formats
+//!   proxy.rs         opens tunnels through an HTTP proxy
 //!   resolve.rs       resolves host names, and remembers their addresses for DNS outages
 //!   calls.rs         many calls over one stream: the client side, with the server side in calls/server.rs
 //!   coalesced.rs     wraps a connection to make fewer and larger writes
@@ -38,6 +39,7 @@ pub mod make;
 mod metrics;
 mod pem;
 mod pem_file;
+mod proxy;
 mod resolve;
 #[cfg(all(test, feature = "make"))]
 mod tests;
@@ -50,11 +52,12 @@ use rustls::pki_types::ServerName;
 
 pub use coalesced::CoalescedWrites;
 pub use custom::{ByteStream, connect_with};
-pub use dial::{DialError, Dialer, connect, connect_plain, connect_with_guard, tls_mismatch};
+pub use dial::{DialError, Dialer, connect, connect_plain, connect_through, connect_with_guard, tls_mismatch};
 pub use files::RELOAD_INTERVAL;
 pub use joint_tasks::{JointTasks, own_task};
 pub use listen::{Acceptor, CANCELLED_CALLS, Connection, Protocol, incoming};
 pub use metrics::metrics_response;
+pub use proxy::{InvalidProxyUrl, Proxy, ProxyUrl};
 pub use resolve::{resolve, resolve_in_background};
 
 /// The default DNS name that the certificates of all replicas in a cluster share.
