@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use remuda_transport::Dialer;
+use remuda_transport::{Dialer, ProxyUrl};
 use remuda_wire::token::AccessToken;
 
 use crate::client::Client;
@@ -18,6 +18,7 @@ pub struct ClientBuilder {
     sticky: bool,
     ca: Option<CaSource>,
     token: Option<TokenSource>,
+    proxy: Option<ProxyUrl>,
     replicas_file: Option<PathBuf>,
 }
 
@@ -47,7 +48,7 @@ impl Client {
     /// ```
     pub fn builder<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> ClientBuilder {
         let endpoints = endpoints.into_iter().map(|endpoint| endpoint.as_ref().to_owned()).collect();
-        ClientBuilder { endpoints, fixed: false, sticky: false, ca: None, token: None, replicas_file: None }
+        ClientBuilder { endpoints, fixed: false, sticky: false, ca: None, token: None, proxy: None, replicas_file: None }
     }
 }
 
@@ -92,6 +93,16 @@ impl ClientBuilder {
         Self { token: Some(TokenSource::InFile(path.into())), ..self }
     }
 
+    /// Connects to replicas through the HTTP proxy at `url`, which is `http://HOST:PORT` or
+    /// `http://USER:PASSWORD@HOST:PORT`. The credentials may be percent-encoded. The value `none` turns the proxy off.
+    ///
+    /// The proxy resolves the replicas' names. It is not used for endpoints on this machine, or for direct connections
+    /// to agents.
+    #[must_use]
+    pub fn proxy(self, url: impl Into<String>) -> Self {
+        Self { proxy: Some(ProxyUrl::from(url.into())), ..self }
+    }
+
     /// Saves the list of the cluster's replicas in the file at `path`, whose directory must exist. A later client with
     /// the same configured endpoints can then connect even while those endpoints are down. This also enables the
     /// discovery of replicas for a sticky client (one that keeps using a single replica).
@@ -103,15 +114,16 @@ impl ClientBuilder {
     /// Builds the client. It does not connect until it is first used.
     ///
     /// # Errors
-    /// Returns `INVALID_FIELD` if the endpoints, the CA or the token are invalid, or if the token would have to be sent
-    /// unencrypted to another machine.
+    /// Returns `INVALID_FIELD` if the endpoints, the CA, the proxy or the token are invalid, or if the token would have
+    /// to be sent unencrypted to another machine.
     pub fn build(self) -> Result<Client, Error> {
         let dialer = self.ca.map(|ca| match ca {
             CaSource::Given(pem) => Dialer::trusting_text(Path::new("the CA"), &pem),
             CaSource::InFile(path) => Dialer::trusting(&path),
         });
         let dialer = dialer.transpose().map_err(|error| Error::invalid(error.to_string()))?;
-        let mut endpoints = Endpoints::with_dialer(&self.endpoints, dialer)?;
+        let proxy = self.proxy.map_or(Ok(None), |url| url.parse()).map_err(|error| Error::invalid(error.to_string()))?;
+        let mut endpoints = Endpoints::with_dialer(&self.endpoints, dialer, proxy)?;
         if self.fixed {
             endpoints = endpoints.fixed();
         }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
-use remuda_transport::Dialer;
+use remuda_transport::{Dialer, Proxy};
 use tonic::transport::Channel;
 
 use crate::confidentiality::transport_is_private;
@@ -24,7 +24,7 @@ use crate::connections::{InFlightGuard, Purpose, ReplicaConnections};
 use crate::error::Error;
 use crate::identity::{ClusterCheckLock, ClusterIdentity};
 use crate::probe::ProbeLock;
-use crate::route::{EndpointConnector, UNIX_SOCKET_PREFIX, normalize_url};
+use crate::route::{EndpointConnector, UNIX_SOCKET_PREFIX, normalize_url, uses_proxy};
 use crate::token::{Credentials, TokenHeader};
 
 mod choice;
@@ -79,6 +79,8 @@ struct EndpointSet {
     /// The TLS dialer for all connections, including those to discovered replicas. If it is `None`, connections use
     /// plain text.
     dialer: Option<Dialer>,
+    /// The HTTP proxy for connections to replicas on other machines.
+    proxy: Option<Proxy>,
     /// Whether the client uses only its configured endpoints, and does not add the leader addresses that replicas
     /// report.
     fixed: bool,
@@ -134,7 +136,7 @@ impl EndpointSet {
             return None;
         }
 
-        let mut member = ReplicaEndpoint::new(url.to_owned(), self.dialer.as_ref()).ok()?;
+        let mut member = ReplicaEndpoint::new(url.to_owned(), self.dialer.as_ref(), self.proxy.as_ref()).ok()?;
         if self.sticky {
             member.connections.ping_rarely();
         }
@@ -174,9 +176,10 @@ impl EndpointSet {
 }
 
 impl ReplicaEndpoint {
-    fn new(url: String, dialer: Option<&Dialer>) -> Result<Self, Error> {
+    fn new(url: String, dialer: Option<&Dialer>, proxy: Option<&Proxy>) -> Result<Self, Error> {
+        let connector = EndpointConnector::new(&url, dialer)?.through(proxy.filter(|_| uses_proxy(&url)));
         Ok(Self {
-            connections: ReplicaConnections::new(EndpointConnector::new(&url, dialer)?),
+            connections: ReplicaConnections::new(connector),
             url,
             failed: None,
             faulty_cooldown: None,
@@ -214,13 +217,14 @@ impl Endpoints {
     /// Returns `INVALID_FIELD` if there are no endpoints, more than 32, or one that is not a valid URL. Also fails if
     /// the system's CAs are needed and there are none.
     pub fn new<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, Error> {
-        Self::with_dialer(endpoints, None)
+        Self::with_dialer(endpoints, None, None)
     }
 
     /// Creates a set like [`Endpoints::new`]. If `dialer` is given, all connections use it for TLS.
     pub(crate) fn with_dialer<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
         dialer: Option<Dialer>,
+        proxy: Option<Proxy>,
     ) -> Result<Self, Error> {
         let lists: Vec<S> = endpoints.into_iter().collect();
         let endpoints: Vec<&str> = lists.iter().flat_map(|list| split_endpoints(list.as_ref())).collect();
@@ -235,7 +239,7 @@ impl Endpoints {
         for endpoint in endpoints {
             let url = normalize_url(endpoint, dialer.is_some());
             if members.iter().all(|m: &ReplicaEndpoint| m.url != url) {
-                members.push(ReplicaEndpoint::new(url, dialer.as_ref())?);
+                members.push(ReplicaEndpoint::new(url, dialer.as_ref(), proxy.as_ref())?);
             }
         }
         if members.is_empty() || members.len() > limits::MAX_ENDPOINTS {
@@ -258,6 +262,7 @@ impl Endpoints {
             identity,
             listed: ListedReplicas::default(),
             dialer,
+            proxy,
             fixed,
             sticky: false,
             leader: None,
@@ -282,6 +287,14 @@ impl Endpoints {
         }
         self.credentials = Some(credentials);
         Ok(self)
+    }
+
+    /// Adds the proxy's address to a network error, if the connection to `url` goes through a proxy.
+    pub(crate) fn name_proxy(&self, url: &str, error: Error) -> Error {
+        match &self.set.lock().proxy {
+            Some(proxy) if uses_proxy(url) && !error.is_from_cluster() => error.with_proxy(&proxy.to_string()),
+            _ => error,
+        }
     }
 
     /// Returns the authorization header for the next call, or `None` if the client has no access token.

@@ -99,6 +99,8 @@ struct ErrorInner {
     retry_after: Option<Duration>,
     /// Whether the error came from a replica or an agent, which is the case if it had an `ErrorInfo`.
     from_cluster: bool,
+    /// Whether an HTTP proxy did not accept the credentials or the destination.
+    is_proxy_refusal: bool,
 }
 
 /// A request field that has an invalid value.
@@ -122,6 +124,7 @@ impl Error {
             violations: Vec::new(),
             retry_after: None,
             from_cluster: false,
+            is_proxy_refusal: false,
         }))
     }
 
@@ -182,6 +185,7 @@ impl Error {
                 .collect(),
             retry_after: details.retry_info().and_then(|r| r.retry_delay),
             from_cluster: info.is_some(),
+            is_proxy_refusal: find_cause(status).is_some_and(remuda_transport::DialError::is_proxy_refusal),
         }))
     }
 
@@ -276,6 +280,21 @@ impl Error {
     /// Returns `true` if the cluster, rather than a proxy, denied the caller access.
     pub(crate) fn is_access_denied(&self) -> bool {
         ACCESS_DENIED_REASONS.contains(&self.reason())
+    }
+
+    /// Returns `true` if the client could not connect because of its TLS or proxy settings, so waiting does not help.
+    pub(crate) fn is_misconfiguration(&self) -> bool {
+        self.is(reason::TLS_FAILED) || self.0.is_proxy_refusal
+    }
+
+    /// Records the proxy's address in the metadata, and adds it to the message unless that already names the proxy.
+    #[must_use]
+    pub(crate) fn with_proxy(mut self, address: &str) -> Self {
+        let name = format!("the proxy {address}");
+        if !self.0.message.contains(&name) {
+            self.0.message = format!("{} (through {name})", self.0.message);
+        }
+        self.with_fact("proxy", address)
     }
 
     /// Prefixes the message with the endpoint's URL, unless the error came from a replica or an agent.

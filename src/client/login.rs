@@ -1,7 +1,8 @@
 //! Saved logins, which `remuda login` writes and the command line and all client libraries read.
 //!
 //! A login is the JSON file `remuda/clusters/NAME.json` in `$XDG_CONFIG_HOME` or `~/.config`. It has the fields
-//! `endpoints`, `ca` and `token`. Clients keep the replicas that they have learned next to it, in `NAME.replicas`.
+//! `endpoints`, `ca`, `token` and optionally `proxy`. Clients keep the replicas that they have learned next to it, in
+//! `NAME.replicas`.
 //!
 //! # Invariants
 //!
@@ -12,6 +13,7 @@
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
+use remuda_transport::ProxyUrl;
 use remuda_wire::token::AccessToken;
 use serde_json::{Value, json};
 
@@ -38,26 +40,35 @@ pub struct Login {
     endpoints: Vec<String>,
     ca: String,
     token: AccessToken,
+    proxy: Option<ProxyUrl>,
     /// The file for the cluster's current replicas, if this login was loaded from a file.
     replicas_file: Option<PathBuf>,
 }
 
 impl PartialEq for Login {
     fn eq(&self, other: &Self) -> bool {
-        self.endpoints == other.endpoints && self.ca == other.ca && self.token == other.token
+        self.endpoints == other.endpoints && self.ca == other.ca && self.token == other.token && self.proxy == other.proxy
     }
 }
 
 impl Login {
     /// The environment variable that selects a saved login.
     pub const VARIABLE: &str = "REMUDA_CLUSTER";
+    /// The environment variable that names an HTTP proxy. It overrides the proxy of a saved login.
+    pub const PROXY_VARIABLE: &str = "REMUDA_PROXY";
     /// The environment variables that describe a connection without a login, and so conflict with [`Self::VARIABLE`].
     pub const CONFLICTING_VARIABLES: [&str; 4] =
         ["REMUDA_ENDPOINTS", "REMUDA_CACERT", "REMUDA_TOKEN_FILE", "REMUDA_TOKEN"];
 
     /// Creates a login from the replicas' client endpoints, the CA certificates as PEM, and an access token.
     pub fn new(endpoints: Vec<String>, ca: String, token: AccessToken) -> Self {
-        Self { endpoints, ca, token, replicas_file: None }
+        Self { endpoints, ca, token, proxy: None, replicas_file: None }
+    }
+
+    /// Replaces the login's HTTP proxy, or removes it if `url` is `None`. See [`ClientBuilder::proxy`].
+    #[must_use]
+    pub fn with_proxy(self, url: Option<&str>) -> Self {
+        Self { proxy: url.map(|url| url.to_owned().into()), ..self }
     }
 
     /// Reads the login that `remuda login` saved as `name`.
@@ -85,6 +96,7 @@ impl Login {
     }
 
     /// Reads the login that `REMUDA_CLUSTER` selects. Returns `None` if that variable is unset or empty.
+    /// `REMUDA_PROXY` overrides the login's proxy.
     ///
     /// # Errors
     /// Returns the same errors as [`Login::load`]. Also fails if one of the [`Self::CONFLICTING_VARIABLES`] is set,
@@ -95,7 +107,11 @@ impl Login {
             Some(other) => {
                 Err(Error::invalid(format!("both {} and {other} are set: unset one of them", Self::VARIABLE)))
             }
-            None => Self::load(&name).map(Some),
+            None => {
+                let login = Self::load(&name)?;
+                let proxy = variable(Self::PROXY_VARIABLE).map(ProxyUrl::from).or(login.proxy);
+                Ok(Some(Self { proxy, ..login }))
+            }
         }
     }
 
@@ -145,18 +161,27 @@ impl Login {
             endpoints: endpoints.collect::<Option<_>>()?,
             ca: value["ca"].as_str()?.to_owned(),
             token: AccessToken::parse(value["token"].as_str()?).ok()?,
+            proxy: match &value["proxy"] {
+                Value::Null => None,
+                url => Some(url.as_str()?.to_owned().into()),
+            },
             replicas_file: None,
         })
     }
 
-    /// Returns the contents of a login file. They include the access token.
+    /// Returns the contents of a login file. They include the access token and the proxy's password.
     pub fn to_json(&self) -> String {
-        json!({"endpoints": self.endpoints, "ca": self.ca, "token": self.token.text()}).to_string()
+        let mut value = json!({"endpoints": self.endpoints, "ca": self.ca, "token": self.token.text()});
+        if let Some(url) = self.proxy() {
+            value["proxy"] = url.into();
+        }
+        value.to_string()
     }
 
     /// Returns a builder for a client that uses this login.
     pub fn builder(&self) -> ClientBuilder {
         let builder = Client::builder(&self.endpoints).ca(&self.ca).token(self.token.clone());
+        let builder = self.proxy().into_iter().fold(builder, ClientBuilder::proxy);
         self.replicas_file.iter().fold(builder, ClientBuilder::replicas_file)
     }
 
@@ -168,6 +193,11 @@ impl Login {
     /// Returns the cluster's CA certificates, as PEM.
     pub fn ca(&self) -> &str {
         &self.ca
+    }
+
+    /// Returns the URL of the login's HTTP proxy, including any password.
+    pub fn proxy(&self) -> Option<&str> {
+        self.proxy.as_ref().map(ProxyUrl::expose)
     }
 
     /// Returns the access token.
@@ -203,6 +233,16 @@ mod tests {
         for damaged in [&text[..text.len() - 1], "[]", "{}", &text.replace("remuda_", "")] {
             assert_eq!(Login::from_json(damaged.as_bytes()), None, "{damaged}");
         }
+    }
+
+    #[test]
+    fn proxy_is_saved_only_if_set_and_is_hidden_in_debug_output() {
+        let login = Login::new(vec!["a:1".to_owned()], "PEM\n".to_owned(), AccessToken::new("me".into(), [7; 32]));
+        assert!(!login.to_json().contains("proxy"));
+
+        let login = login.with_proxy(Some("http://ann:hunter2@proxy.invalid:3128"));
+        assert_eq!(Login::from_json(login.to_json().as_bytes()).as_ref(), Some(&login));
+        assert!(!format!("{login:?}").contains("hunter2"));
     }
 
     #[test]

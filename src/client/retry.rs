@@ -14,7 +14,7 @@
 //! An attempt also ends early if its replica turns out to be faulty while another is healthy. See `probe.rs`.
 //!
 //! If TLS fails at every replica, for example because of a wrong CA, the call fails immediately, since waiting would
-//! not help.
+//! not help. The same applies if a proxy refuses to connect to any of them.
 //!
 //! # Invariants
 //! * Each attempt has a deadline, and so does the call as a whole.
@@ -314,8 +314,8 @@ struct RetryState<'a> {
 #[derive(Default)]
 struct RetryRound {
     tried: Vec<String>,
-    /// The number of endpoints at which TLS failed. Such failures do not resolve by themselves.
-    tls_failures: usize,
+    /// The number of endpoints at which TLS failed or the proxy refused. Such failures do not resolve by themselves.
+    misconfigured: usize,
     /// The refusal from a replica that does not support the call or is low on disk space.
     unable: Option<Error>,
     /// The error from a replica that responded in this round but is temporarily unable to serve the call.
@@ -368,6 +368,7 @@ impl<'a> RetryState<'a> {
     /// Records a failed attempt. Returns an error if the failure is final or no attempts are left, and `Ok` if the call
     /// should be retried.
     fn record_failure(&mut self, endpoints: &Endpoints, url: &str, error: Error) -> Result<(), Error> {
+        let error = endpoints.name_proxy(url, error);
         self.round.tried.push(url.to_owned());
         if error.is(DISK_LOW) || error.is(UNKNOWN_METHOD) {
             self.round.unable = Some(error.clone());
@@ -382,7 +383,7 @@ impl<'a> RetryState<'a> {
             endpoints.failed(url);
         }
         self.outcome_unknown |= error.outcome() == Outcome::Unknown;
-        self.round.tls_failures += usize::from(error.is(reason::TLS_FAILED));
+        self.round.misconfigured += usize::from(error.is_misconfiguration());
         self.last_error = Some(error);
         if self.attempts >= self.call_options.attempts { Err(self.give_up()) } else { Ok(()) }
     }
@@ -393,7 +394,7 @@ impl<'a> RetryState<'a> {
         // Every replica that responded lacks the method or disk space. Endpoints that are down may stay down, so do not
         // wait for them.
         let is_refused = self.round.unable.is_some() && self.round.busy.is_none();
-        if remaining.is_zero() || is_refused || self.round.tls_failures == self.round.tried.len() {
+        if remaining.is_zero() || is_refused || self.round.misconfigured == self.round.tried.len() {
             return Err(self.give_up());
         }
 

@@ -4,9 +4,10 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use remuda_transport::Dialer;
+use remuda_transport::{Dialer, Proxy};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::confidentiality::is_loopback;
 use crate::error::Error;
 
 /// Timeouts for connections.
@@ -34,6 +35,7 @@ const HTTPS_PORT: u16 = 443;
 pub(crate) struct EndpointConnector {
     pub(crate) endpoint: Endpoint,
     dialer: Option<Dialer>,
+    proxy: Option<Proxy>,
     is_socket: bool,
     /// The number of connections to the endpoint that have closed. All clones of this connector share the count.
     closed: Arc<AtomicU64>,
@@ -81,7 +83,12 @@ impl EndpointConnector {
             .http2_keep_alive_interval(limits::KEEPALIVE_INTERVAL)
             .keep_alive_timeout(limits::KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(false);
-        Ok(Self { endpoint, dialer: dialer.cloned(), is_socket, closed: Arc::default() })
+        Ok(Self { endpoint, dialer: dialer.cloned(), proxy: None, is_socket, closed: Arc::default() })
+    }
+
+    /// Makes connections go through `proxy`, if it is given.
+    pub(crate) fn through(self, proxy: Option<&Proxy>) -> Self {
+        Self { proxy: proxy.cloned(), ..self }
     }
 
     /// Creates a channel that connects on first use. Must be called within a Tokio runtime.
@@ -91,13 +98,22 @@ impl EndpointConnector {
         }
         let closed = Arc::clone(&self.closed);
         let guard = move || ConnectionCloseGuard(Arc::clone(&closed));
-        remuda_transport::connect_with_guard(&self.endpoint, self.dialer.as_ref(), CONNECT_TIMEOUT, guard)
+        let proxy = self.proxy.as_ref();
+        remuda_transport::connect_through(proxy, &self.endpoint, self.dialer.as_ref(), CONNECT_TIMEOUT, guard)
     }
 
     /// Returns how many TCP connections to this endpoint have closed or failed.
     pub(crate) fn closed_connections(&self) -> u64 {
         self.closed.load(Ordering::Relaxed)
     }
+}
+
+/// Returns `true` if the client's proxy applies to the replica at `url`.
+///
+/// It does not apply to endpoints on this machine, whose addresses would mean something else to the proxy. Only those
+/// endpoints may receive an access token without TLS, so a proxy never sees one.
+pub(crate) fn uses_proxy(url: &str) -> bool {
+    !url.starts_with(UNIX_SOCKET_PREFIX) && url.split_once("://").is_some_and(|(_, address)| !is_loopback(address))
 }
 
 /// Converts an endpoint as a user writes it to a URL. If `secure` is `true`, `http` becomes `https`, so that neither an

@@ -289,7 +289,9 @@ impl WatchStream {
         let url = chosen.url.clone();
         tokio::select! {
             biased;
-            opened = self.open_at(chosen, in_use) => opened,
+            opened = self.open_at(chosen, in_use) => {
+                opened.map_err(|error| client.inner.endpoints.name_proxy(&url, error))
+            }
             () = wait_until_faulty(&client.inner.endpoints, &url, Purpose::Watch, ProbeTiming::CALL) => {
                 Err(faulty_replica_error(&url, Outcome::Absent))
             }
@@ -376,11 +378,11 @@ impl WatchStream {
         }
 
         // If TLS fails at every replica before the watch has started, retrying will not help.
-        let tls_failed_everywhere = error.is(reason::TLS_FAILED)
+        let is_misconfigured = error.is_misconfiguration()
             && self.token.is_none()
             && (self.tried.is_empty() || self.tried.len() >= self.client.inner.endpoints.urls().len());
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
-        if tls_failed_everywhere
+        if is_misconfigured
             || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::DEFAULT_RETRY_TIMEOUT)
         {
             self.failing_since = None;

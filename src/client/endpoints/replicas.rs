@@ -71,7 +71,9 @@ impl Endpoints {
         }
 
         set.listed.refreshed_at = Some(Instant::now());
-        let urls: Vec<String> = set.members.iter().map(|member| member.url.clone()).collect();
+        // A proxy resolves the names itself.
+        let resolved_here = set.members.iter().filter(|_| set.proxy.is_none());
+        let urls: Vec<String> = resolved_here.map(|member| member.url.clone()).collect();
         let file = set.listed.file.clone();
         let saved = SavedReplicas {
             cluster: set.identity.cluster_id().to_owned(),

@@ -11,6 +11,7 @@ mod fake;
 mod faulty;
 mod limits;
 mod outcomes;
+mod proxy;
 mod reach;
 mod rules;
 mod secure;
