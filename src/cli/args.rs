@@ -27,6 +27,7 @@ use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches as _, Parser, Subcommand};
+use remuda_transport::ProxyUrl;
 
 use crate::output::Format;
 pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleArg};
@@ -198,6 +199,11 @@ pub(crate) struct Cli {
     )]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) token_file: Option<PathBuf>,
+    /// HTTP proxy for replicas on other machines, as `http://[USER:PASSWORD@]HOST:PORT`. `remuda login` saves it, and
+    /// `none` overrides a saved proxy
+    #[arg(long, global = true, env = "REMUDA_PROXY", value_name = "URL")]
+    #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
+    pub(crate) proxy: Option<ProxyUrl>,
     /// Format of the results on standard output. Errors and progress messages go to standard error
     #[arg(short, long, global = true, env = "REMUDA_OUTPUT", default_value = "table", ignore_case = true)]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]

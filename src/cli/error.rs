@@ -308,6 +308,12 @@ fn hint_for_error(error: &Error) -> Option<&'static str> {
     if error.fact("unreachable") == Some("agent") {
         return Some("check that the worker's host and its agent are running; `remuda worker list` shows their state");
     }
+    if error.fact("proxy").is_some() && !error.is(reason::TLS_FAILED) && error.outcome() == Outcome::Absent {
+        return Some(
+            "check that the proxy can reach the replicas. It is set by --proxy, REMUDA_PROXY or the saved login, and \
+             `--proxy none` connects without it",
+        );
+    }
 
     let own = CLIENT_ERROR_REASONS.iter().find(|(name, ..)| error.is(name)).map(|(.., remedy)| *remedy);
     // The standard remedy for a transient error is to retry, but the client has already done that.

@@ -197,7 +197,8 @@ impl Credentials {
 
         let payload = STANDARD_NO_PAD.decode(payload).ok().filter(|payload| rest.starts_with(&checksum(payload)));
         let decoded = payload.and_then(|payload| match kind {
-            "invite" => Login::from_json(&payload).map(Self::Invite),
+            // Only the recipient of an invite chooses a proxy.
+            "invite" => Login::from_json(&payload).map(|login| Self::Invite(login.with_proxy(None))),
             _ => serde_json::from_slice(&payload).ok().filter(Bundle::is_consistent).map(Self::Bundle),
         });
         decoded.ok_or_else(damaged)

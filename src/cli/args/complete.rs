@@ -28,7 +28,7 @@ const COMPLETE_ENV_VAR: &str = "_REMUDA_COMPLETE";
 /// How long a completion waits for the cluster to respond.
 const COMPLETION_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The flags that select a cluster and authenticate to it.
-const CONNECTION_FLAGS: [&str; 4] = ["--cluster", "--endpoints", "--ca", "--token-file"];
+const CONNECTION_FLAGS: [&str; 5] = ["--cluster", "--endpoints", "--ca", "--token-file", "--proxy"];
 
 /// Prints the completion script for a shell.
 pub(crate) fn print_completion_script(args: &CompletionsArgs) -> Result<(), Failure> {
@@ -105,9 +105,10 @@ fn query_cluster(query: impl AsyncFnOnce(&Client) -> Result<BTreeSet<String>, Er
 }
 
 /// Builds a `remuda` command line with only the connection flags from `argv`, such as `--endpoints`. Rejoins the
-/// arguments that Bash's completion has split at `=` and `:`.
+/// arguments that Bash's completion has split at `=`, `:` and `@`.
 fn connection_args(argv: impl Iterator<Item = String>) -> Vec<OsString> {
     let line = argv.collect::<Vec<_>>().join(" ").replace(" = ", " ").replace('=', " ").replace(" : ", ":");
+    let line = line.replace(" @ ", "@");
     let argv: Vec<&str> = line.split(' ').collect();
     // Skip flags whose value is `-`, because standard input is the user's terminal.
     let flags = argv.windows(2).filter(|pair| CONNECTION_FLAGS.contains(&pair[0]) && pair[1] != "-").flatten();
@@ -146,6 +147,12 @@ async fn list_job_names(client: &Client, max_finished: usize) -> Result<BTreeSet
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rejoins_the_url_of_a_proxy() {
+        let argv = "remuda -- remuda --proxy http : //a : b @ c : 1 worker get w".split(' ').map(str::to_owned);
+        assert_eq!(connection_args(argv), ["remuda", "needs", "--proxy", "http://a:b@c:1"]);
+    }
 
     #[test]
     fn extracts_connection_flags_from_command_line() {

@@ -8,6 +8,7 @@ use remuda_client::endpoints::is_empty_list;
 use remuda_client::{AccessToken, CallOptions, Client, ClientBuilder, Login, reason};
 use remuda_daemon::address::missing_brackets;
 use remuda_daemon::{escape, files};
+use remuda_transport::ProxyUrl;
 use remuda_wire::v1::GetTimeRequest;
 
 use super::{Cli, ConnectionSources, DEFAULT_ENDPOINTS};
@@ -29,6 +30,7 @@ pub(crate) struct Context {
     endpoints: Vec<String>,
     ca: Option<PathBuf>,
     token_file: Option<PathBuf>,
+    proxy: Option<ProxyUrl>,
     /// The file that caches the current addresses of the cluster's replicas between runs. Only saved logins and
     /// services have one.
     replicas_file: Option<PathBuf>,
@@ -47,17 +49,23 @@ struct SelectedLogin {
 impl Context {
     /// Splits the parsed command line into the context and the subcommand.
     pub(crate) fn from_cli(cli: Cli) -> (Self, super::Command) {
-        let Cli { cluster, mut endpoints, ca, token_file, output, command, sources } = cli;
+        let Cli { cluster, mut endpoints, ca, token_file, proxy, output, command, sources } = cli;
         let login = select_login(cluster, sources);
         let mut replicas_file = service_manager::state_directory(&command).map(|it| it.join("replicas.json"));
         if let Ok(Some(selected)) = &login {
             endpoints = selected.login.endpoints().to_vec();
             replicas_file = replicas_file.or(Login::replicas_path(&selected.name).ok());
         }
-        (
-            Self { output, login, sources, endpoints, ca, token_file, replicas_file, stdin_text: OnceLock::new() },
-            command,
-        )
+        let stdin_text = OnceLock::new();
+        (Self { output, login, sources, endpoints, ca, token_file, proxy, replicas_file, stdin_text }, command)
+    }
+
+    /// Returns the proxy's URL from `--proxy` or `REMUDA_PROXY`, or else `saved`. It may contain a password. Returns
+    /// `None` if connections should be direct.
+    pub(crate) fn proxy_or<'a>(&'a self, saved: Option<&'a str>) -> Result<Option<&'a str>, Failure> {
+        let Some(url) = &self.proxy else { return Ok(saved) };
+        let proxy = url.parse().map_err(|error| Failure::usage(format!("--proxy or REMUDA_PROXY: {error}")))?;
+        Ok(proxy.map(|_| url.expose()))
     }
 
     /// Returns the saved login that the user has selected, if any.
@@ -84,9 +92,10 @@ impl Context {
         }
     }
 
-    /// Sets a child process's environment so that it connects to the same cluster as this process. Does nothing if
-    /// neither `--cluster` nor `REMUDA_CLUSTER` names a saved login.
+    /// Sets a child process's environment so that it connects to the same cluster as this process. Passes on only
+    /// the proxy if neither `--cluster` nor `REMUDA_CLUSTER` names a saved login.
     pub(crate) fn pass_cluster_to(&self, child: &mut std::process::Command) {
+        child.envs(self.proxy.as_ref().map(|url| (Login::PROXY_VARIABLE, url.expose())));
         if let Ok(Some(selected)) = &self.login {
             child.env(Login::VARIABLE, &selected.name);
             for variable in Login::CONFLICTING_VARIABLES {
@@ -142,10 +151,11 @@ impl Context {
         hint.to_owned()
     }
 
-    /// Returns a client builder for `endpoints`, configured with the user's CA and access token. The endpoints must be
-    /// the selected ones, or replicas that were discovered through them.
+    /// Returns a client builder for `endpoints`, configured with the user's proxy, CA and access token. The endpoints
+    /// must be the selected ones, or replicas that were discovered through them.
     pub(crate) fn client_builder(&self, endpoints: &[String]) -> Result<ClientBuilder, Failure> {
-        let builder = Client::builder(endpoints);
+        let proxy = self.proxy_or(self.login()?.and_then(Login::proxy))?;
+        let builder = proxy.into_iter().fold(Client::builder(endpoints), ClientBuilder::proxy);
         if let Some(login) = self.login()? {
             return Ok(builder.ca(login.ca()).token(login.token().clone()));
         }

@@ -8,13 +8,14 @@ use clap::builder::Resettable;
 use remuda_client::endpoints;
 
 /// The variables that provide the defaults of flags.
-const FLAG_VARIABLES: [&str; 7] = [
+const FLAG_VARIABLES: [&str; 8] = [
     "REMUDA_CACERT",
     "REMUDA_CLUSTER",
     "REMUDA_ENDPOINTS",
     "REMUDA_GIT",
     "REMUDA_LEASE",
     "REMUDA_OUTPUT",
+    "REMUDA_PROXY",
     "REMUDA_TOKEN_FILE",
 ];
 

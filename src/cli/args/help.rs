@@ -26,7 +26,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 8] = [
 ];
 
 /// The note that replaces the global options in subcommand help, where they would take up most of the space.
-const GLOBAL_OPTIONS_NOTE: &str = "For --cluster, --endpoints, --ca, --token-file and --output see `remuda --help`.";
+const GLOBAL_OPTIONS_NOTE: &str = "For --cluster, --endpoints, --ca, --token-file, --proxy and --output see `remuda --help`.";
 
 /// The description of a command that a client-only build lacks.
 const OMITTED_COMMAND_NOTE: &str = "Not included in this client-only build";

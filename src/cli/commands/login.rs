@@ -37,6 +37,7 @@ pub(crate) async fn log_in(context: &Context, args: &LoginArgs) -> Result<(), Fa
              logout {name}` first"
         )));
     }
+    let login = login.with_proxy(context.proxy_or(previous.as_ref().and_then(Login::proxy))?);
     let account = invite::verify(&login, VERIFY_TIMEOUT).await?;
     if account.role() == Role::Join {
         return Err(Failure::usage("this invite is for worker hosts: pass it to `remuda join` on a host"));
@@ -45,6 +46,9 @@ pub(crate) async fn log_in(context: &Context, args: &LoginArgs) -> Result<(), Fa
 
     if let Some(previous) = previous.filter(|previous| previous.token() != login.token()) {
         print_note(format_args!("replaced the previous login, which used account {}", previous.token().account()));
+    }
+    if login.proxy().is_some() {
+        print_note("saved the proxy with this login; pass `--proxy none` to connect without it");
     }
     if Login::name_from_env().as_ref() != Some(name) {
         print_note(format_args!("to use this login, run `export REMUDA_CLUSTER={name}` or pass `--cluster {name}`"));

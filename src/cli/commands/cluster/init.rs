@@ -192,7 +192,7 @@ fn update_login_endpoints(name: &str, path: &Path, record: &ClusterRecord) -> Re
     let lists_replicas = |login: &Login| login.endpoints().iter().all(|endpoint| known.contains(endpoint));
     let Some(login) = Login::load(name).ok().filter(lists_replicas) else { return Ok(()) };
     let endpoints = record.replicas.iter().map(ToString::to_string).collect();
-    save_login(path, &Login::new(endpoints, login.ca().to_owned(), login.token().clone()))?;
+    save_login(path, &Login::new(endpoints, login.ca().to_owned(), login.token().clone()).with_proxy(login.proxy()))?;
     print_note(format_args!("your saved login {name} now lists these replicas"));
     Ok(())
 }
