@@ -20,10 +20,13 @@
 //! * Each attempt has a deadline, and so does the call as a whole.
 //! * An error has the outcome `absent` only if every unanswered attempt is known to have had no effect.
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use futures_util::future::{Either, select};
 use remuda_transport::REPLICAS_HEADER;
 use remuda_wire::v1::ResponseHeader;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
@@ -34,7 +37,7 @@ use crate::endpoints::{Chosen, Endpoints};
 use crate::error::{Error, Outcome, reason};
 use crate::identity::{self, SenderInfo, wrong_cluster_error};
 use crate::probe::{ProbeTiming, faulty_replica_error, wait_until_faulty};
-use crate::token::with_task_token;
+use crate::token::{TokenHeader, with_task_token};
 
 /// Default timeouts for calls.
 mod limits {
@@ -188,99 +191,85 @@ where
     F: FnMut(Attempt) -> Fut,
     Fut: Future<Output = Result<Response<T>, Status>>,
 {
+    // This function is compiled once for each kind of call, so all steps that do not depend on the call are elsewhere.
     let mut retry = RetryState::new(purpose, timeouts);
     loop {
-        let Some((chosen, _in_use)) = retry.choose(endpoints) else {
-            retry.wait_for_next_round().await?;
-            continue;
-        };
-
-        let timeout = retry.attempt_timeout()?;
-        let may_hurry = retry.is_first_round && timeouts.first.is_none() && endpoints.is_replaceable(&chosen.url);
-        let timing = |is_first_contact| {
-            if may_hurry && is_first_contact { ProbeTiming::FIRST_CONTACT } else { ProbeTiming::CALL }
-        };
-
-        let checked = tokio::select! {
-            biased;
-            checked = identity::verify_cluster(endpoints, &chosen, timeout) => checked,
-            () = wait_until_faulty(endpoints, &chosen.url, purpose, timing(true)) => {
-                // The call has not been sent, so this does not count as an attempt.
-                retry.record_failure(endpoints, &chosen.url, faulty_replica_error(&chosen.url, Outcome::Absent))?;
-                continue;
-            }
-        };
-
-        let Chosen { url, channel } = chosen;
-        match checked {
-            Ok(true) => {}
-            Ok(false) => {
-                retry.skip_other_cluster_endpoint(endpoints, &url, Outcome::Absent);
-                continue;
-            }
-            Err(error) => {
-                retry.attempts = retry.attempts.saturating_add(1);
-                retry.record_failure(endpoints, &url, error)?;
-                continue;
-            }
-        }
-
-        let attempt = retry.begin_attempt(&url, channel)?;
-        let number = attempt.number;
-        let timeout = attempt.timeout;
+        let (attempt, timing, _in_use) = retry.next_attempt(endpoints).await?;
+        let Attempt { number, timeout, .. } = attempt;
+        let url = attempt.url.clone();
         let sent = BootInstant::now();
         let token = endpoints.token().filter(|_| sends_token);
-        let sending = with_task_token(token.clone(), async { send(attempt).await });
-        let is_free_to_repeat = !timeouts.effect && timeouts.attempts == u32::MAX;
-        let timing = timing(is_free_to_repeat && !endpoints.has_served_within(&url, Duration::MAX));
 
-        let result = tokio::select! {
-            biased;
-            result = tokio::time::timeout(timeout, sending) => result.map_err(|_| timeout_error(&url, timeout)),
-            () = wait_until_faulty(endpoints, &url, purpose, timing), if leaves_faulty_replicas =>
-                Err(faulty_replica_error(&url, Outcome::Unknown)),
+        let result = {
+            let sending = pin!(with_task_token(token.clone(), async { send(attempt).await }));
+            let probing = leaves_faulty_replicas.then_some(timing);
+            let abandoned = pin!(wait_until_abandoned(endpoints, &url, purpose, timeout, probing));
+            match select(sending, abandoned).await {
+                Either::Left((result, _)) => Ok(result),
+                Either::Right((error, _)) => Err(error),
+            }
         };
 
         match result {
             Ok(Ok(response)) => {
                 let (metadata, answer, _) = response.into_parts();
-                if let Some(header) = answer.header() {
-                    if !record_sender(endpoints, &url, SenderInfo::from_header(header)) {
-                        retry.skip_other_cluster_endpoint(endpoints, &url, Outcome::Unknown);
-                        continue;
-                    }
-
-                    if !header.cluster_id.is_empty() {
-                        endpoints.record_replicas(metadata.get(REPLICAS_HEADER).and_then(|list| list.to_str().ok()));
-                    }
-                    clock.record_log_time(header.log_time_ms, BootInstant::now());
-                    if !header.stale {
-                        endpoints.record_served(&url);
-                    }
+                if record_response(endpoints, clock, &url, answer.header(), &metadata) {
+                    return Ok(CallResponse { answer, url, sent, attempt: number });
                 }
-
-                endpoints.succeeded(&url);
-                return Ok(CallResponse { answer, url, sent, attempt: number });
+                retry.skip_other_cluster_endpoint(endpoints, &url, Outcome::Unknown);
             }
-            Ok(Err(status)) => {
-                let error = Error::from_status(&status).with_endpoint(&url);
-                if SenderInfo::from_error(&error).is_some_and(|sender| !record_sender(endpoints, &url, sender)) {
-                    retry.skip_other_cluster_endpoint(endpoints, &url, error.outcome());
-                    continue;
-                }
-
-                if error.is(reason::REQUEST_TOO_OLD) {
-                    clock.discard_estimate();
-                }
-                // If the rejected token has been replaced, retry without counting a failure. The rejected attempt had
-                // no effect.
-                if error.code() != Code::Unauthenticated || !endpoints.has_replaced_token(token.as_ref()) {
-                    retry.record_failure(endpoints, &url, error)?;
-                }
-            }
+            Ok(Err(status)) => retry.record_status(endpoints, clock, &url, &status, token.as_ref())?,
             Err(error) => retry.record_failure(endpoints, &url, error)?,
         }
     }
+}
+
+/// Waits until an attempt has timed out or, with `probing`, until its replica is found faulty. Returns the error.
+async fn wait_until_abandoned(
+    endpoints: &Endpoints,
+    url: &str,
+    purpose: Purpose,
+    timeout: Duration,
+    probing: Option<ProbeTiming>,
+) -> Error {
+    let faulty = async {
+        match probing {
+            Some(timing) => wait_until_faulty(endpoints, url, purpose, timing).await,
+            None => std::future::pending().await,
+        }
+    };
+
+    tokio::select! {
+        biased;
+        () = tokio::time::sleep(timeout) => timeout_error(url, timeout),
+        () = faulty => faulty_replica_error(url, Outcome::Unknown),
+    }
+}
+
+/// Records what a successful response says about the cluster. Returns `false` if it came from another cluster.
+fn record_response(
+    endpoints: &Endpoints,
+    clock: &LogClock,
+    url: &str,
+    header: Option<&ResponseHeader>,
+    metadata: &MetadataMap,
+) -> bool {
+    if let Some(header) = header {
+        if !record_sender(endpoints, url, SenderInfo::from_header(header)) {
+            return false;
+        }
+
+        if !header.cluster_id.is_empty() {
+            endpoints.record_replicas(metadata.get(REPLICAS_HEADER).and_then(|list| list.to_str().ok()));
+        }
+        clock.record_log_time(header.log_time_ms, BootInstant::now());
+        if !header.stale {
+            endpoints.record_served(url);
+        }
+    }
+
+    endpoints.succeeded(url);
+    true
 }
 
 /// Records the cluster id and leader that an already verified endpoint reported in a response. Returns `false` if the
@@ -335,6 +324,72 @@ impl<'a> RetryState<'a> {
             outcome_unknown: false,
             last_error: None,
         }
+    }
+
+    /// Waits for an endpoint of the right cluster, and begins an attempt there. Also returns how soon to probe it.
+    async fn next_attempt(&mut self, endpoints: &Endpoints) -> Result<(Attempt, ProbeTiming, InFlightGuard), Error> {
+        let options = self.call_options;
+        loop {
+            let Some((chosen, in_use)) = self.choose(endpoints) else {
+                self.wait_for_next_round().await?;
+                continue;
+            };
+
+            let timeout = self.attempt_timeout()?;
+            let may_hurry = self.is_first_round && options.first.is_none() && endpoints.is_replaceable(&chosen.url);
+            let timing = |is_first_contact| {
+                if may_hurry && is_first_contact { ProbeTiming::FIRST_CONTACT } else { ProbeTiming::CALL }
+            };
+
+            let checked = tokio::select! {
+                biased;
+                checked = identity::verify_cluster(endpoints, &chosen, timeout) => checked,
+                () = wait_until_faulty(endpoints, &chosen.url, self.purpose, timing(true)) => {
+                    // The call has not been sent, so this does not count as an attempt.
+                    self.record_failure(endpoints, &chosen.url, faulty_replica_error(&chosen.url, Outcome::Absent))?;
+                    continue;
+                }
+            };
+
+            let Chosen { url, channel } = chosen;
+            match checked {
+                Ok(true) => {
+                    let is_free_to_repeat = !options.effect && options.attempts == u32::MAX;
+                    let timing = timing(is_free_to_repeat && !endpoints.has_served_within(&url, Duration::MAX));
+                    return Ok((self.begin_attempt(&url, channel)?, timing, in_use));
+                }
+                Ok(false) => self.skip_other_cluster_endpoint(endpoints, &url, Outcome::Absent),
+                Err(error) => {
+                    self.attempts = self.attempts.saturating_add(1);
+                    self.record_failure(endpoints, &url, error)?;
+                }
+            }
+        }
+    }
+
+    /// Records that the attempt with the access token `token` ended with `status`. Fails if the call must end.
+    fn record_status(
+        &mut self,
+        endpoints: &Endpoints,
+        clock: &LogClock,
+        url: &str,
+        status: &Status,
+        token: Option<&TokenHeader>,
+    ) -> Result<(), Error> {
+        let error = Error::from_status(status).with_endpoint(url);
+        if SenderInfo::from_error(&error).is_some_and(|sender| !record_sender(endpoints, url, sender)) {
+            self.skip_other_cluster_endpoint(endpoints, url, error.outcome());
+            return Ok(());
+        }
+
+        if error.is(reason::REQUEST_TOO_OLD) {
+            clock.discard_estimate();
+        }
+        // If the rejected token has been replaced, retry without counting a failure. That attempt had no effect.
+        if error.code() == Code::Unauthenticated && endpoints.has_replaced_token(token) {
+            return Ok(());
+        }
+        self.record_failure(endpoints, url, error)
     }
 
     fn choose(&self, endpoints: &Endpoints) -> Option<(Chosen, InFlightGuard)> {
