@@ -19,7 +19,11 @@ use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::lists::pagination::{PageBuilder, QueueCopy, query_hash};
+use crate::raft_runtime::run_blocking;
 use crate::replica::Replica;
+
+/// The length from which a queue takes much longer to process than other calls take to move to another thread.
+const LONG_QUEUE: usize = 1_000;
 
 /// Returns one page of the waiting acquires. The page token holds an index into the full list, which is the same for
 /// all pages.
@@ -56,7 +60,9 @@ pub(super) async fn list_waiting_acquires(
     let first = page.after.as_slice().try_into().map_or(0, u64::from_be_bytes);
     let first = usize::try_from(first).unwrap_or(usize::MAX);
     let mut builder = PageBuilder::new(size, page.after.clone());
-    let is_whole = fill_page(replica, &queue.waiting, &request.job_id, (first, size), &mut builder);
+    let is_whole = process_queue(queue.waiting.len(), || {
+        fill_page(replica, &queue.waiting, &request.job_id, (first, size), &mut builder)
+    });
     let (waiters, last) = if is_whole { builder.last() } else { builder.partial() };
 
     let mut header = replica.page_header(&page, request.read.as_ref());
@@ -81,8 +87,15 @@ fn copy_queues(replica: &Replica, parent: &Parent) -> QueueCopy {
         (state.revision(), waiting)
     });
 
-    waiting.sort_by(|(a, _), (b, _)| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));
-    QueueCopy { revision, waiting: replica.pages.share_waiters(waiting) }
+    process_queue(waiting.len(), || {
+        waiting.sort_by(|(a, _), (b, _)| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));
+        QueueCopy { revision, waiting: replica.pages.share_waiters(waiting) }
+    })
+}
+
+/// Runs `work` on a queue of `length` waiters. For a long queue, other calls continue on another thread meanwhile.
+fn process_queue<T>(length: usize, work: impl FnOnce() -> T) -> T {
+    if length < LONG_QUEUE { work() } else { run_blocking(work) }
 }
 
 /// Adds up to `size` of the acquires in `waiting` to a page, starting at the index `first`. If `job` is not empty, only
@@ -130,8 +143,11 @@ pub(super) async fn add_capacity_stats(replica: &Replica, pool: &PoolId, stats: 
     let node = &replica.node;
     let (outlook, mut teams, hosts, now) =
         node.read(|state| (state.outlook(pool), state.teams_of(pool), state.idle_hosts(pool), node.log_time(state)));
-    outlook.count_waiting(&queue, &mut teams);
-    stats.teams = team_stats_to_proto(teams, now);
-    stats.shortages = outlook.short(&outlook.within_limits(&queue)).into_iter().map(shortage_to_proto).collect();
+
+    process_queue(queue.len(), || {
+        outlook.count_waiting(&queue, &mut teams);
+        stats.teams = team_stats_to_proto(teams, now);
+        stats.shortages = outlook.short(&outlook.within_limits(&queue)).into_iter().map(shortage_to_proto).collect();
+    });
     stats.idle_hosts = idle_hosts_to_proto(hosts, now);
 }
