@@ -8,7 +8,7 @@
 //! * A port on a non-loopback address accepts only TLS, unless `insecure` is set.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use remuda_daemon::address::with_bracket_hint;
@@ -17,6 +17,7 @@ use remuda_wire::selector::{is_key, is_value};
 pub use remuda_wire::variables::is_reserved_variable;
 use serde::{Deserialize, Serialize};
 
+mod network;
 #[cfg(test)]
 mod tests;
 
@@ -160,6 +161,10 @@ remuda_daemon::settings! {
         /// with TLS and reloads the file when it changes. If unset, it connects in plain text.
         #[serde(skip_serializing_if = "Option::is_none")]
         ca: Option<PathBuf> = Form::Path, Unset::Allowed;
+        /// HTTP proxy through which the agent reaches the replicas, as `http://[user:password@]host:port`. Jobs and
+        /// image pulls do not use it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        proxy: Option<String> = network::PROXY_VALUE_FORMAT, Unset::Allowed;
         /// File containing the access token of an account with the `join` role. The agent uses it to join a cluster
         /// that requires accounts, and reads it whenever the cluster does not recognize the agent.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -174,9 +179,14 @@ remuda_daemon::settings! {
         /// to the value of `commands`. Setting it with `commands = false` needs feature level 7.
         #[serde(skip_serializing_if = "Option::is_none")]
         measure_host: Option<bool> = Form::Flag, Unset::Allowed;
-        /// Address of the gRPC service through which clients start jobs on this agent's workers and read their output.
-        /// Port 0 picks a free port.
-        listen: SocketAddr = Form::Address, Unset::Default("127.0.0.1:0");
+        /// The `ip:port` of the gRPC service through which clients start jobs on this agent and read their output.
+        /// Port 0 picks a free port. With `none`, the agent opens no port and is reached only by callbacks.
+        #[serde(deserialize_with = "network::deserialize_listen", serialize_with = "network::serialize_listen")]
+        listen: SocketAddr = network::LISTEN_VALUE_FORMAT, Unset::Default("127.0.0.1:0");
+        /// Whether the agent connects to a replica that needs to reach it, so that jobs work behind NAT or a firewall.
+        /// Defaults to true with `listen = "none"`, and otherwise to false. Takes effect at feature level 7.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        callbacks: Option<bool> = Form::Flag, Unset::Allowed;
         /// The `[http[s]://]host:port` at which clients can reach `listen`. `https` enables TLS even on a loopback
         /// address. Defaults to the address in `listen` or, if that is a wildcard such as 0.0.0.0, to the address from
         /// which this host reaches the replicas.
@@ -431,34 +441,6 @@ impl AgentConfig {
         }
     }
 
-    /// Returns `true` if a listener on this address must use TLS.
-    pub(crate) fn requires_tls(&self, address: SocketAddr) -> bool {
-        !address.ip().is_loopback() && !self.insecure
-    }
-
-    /// Returns `true` if the listener for job execution must use TLS.
-    pub(crate) fn execution_requires_tls(&self) -> bool {
-        self.requires_tls(self.listen) || self.advertise.as_ref().is_some_and(|url| url.starts_with("https://"))
-    }
-
-    /// Returns the `host:port` at which lease holders can reach the execution service, which is listening on `bound`.
-    pub(crate) fn execution_address(&self, bound: SocketAddr) -> String {
-        let advertised = self.advertise.as_deref().map(|url| url.split_once("://").map_or(url, |(_, address)| address));
-        advertised.map_or_else(|| bound.to_string(), |address| address.trim_end_matches('/').to_owned())
-    }
-
-    /// Returns `true` if the agent accepts commands only on a loopback address although a replica has a non-loopback
-    /// address. Clients on other machines could then lease its workers, but not run commands on them.
-    pub fn is_unreachable_for_remote_clients(&self) -> bool {
-        let is_loopback = |url: &String| {
-            let uri = url.parse::<http::Uri>().unwrap_or_default();
-            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-        };
-        let is_hidden = self.listen.ip().is_loopback() && self.advertise.is_none();
-        self.commands && is_hidden && !self.endpoints.iter().all(is_loopback)
-    }
-
     /// Checks the rules that the schema cannot express. Returns each violation as the offending key and a reason.
     fn rule_violations(&self) -> Vec<(String, String)> {
         let mut found = Vec::new();
@@ -467,7 +449,11 @@ impl AgentConfig {
             refuse("measure_host", "can only be false with `commands = false`, because commands run here".to_owned());
         }
 
-        for (key, address) in [("listen", Some(self.listen)), ("admin", self.admin)] {
+        if let Some((key, problem)) = self.find_callback_conflict() {
+            refuse(key, problem.to_owned());
+        }
+
+        for (key, address) in [("listen", self.listen_address()), ("admin", self.admin)] {
             // Without a CA, the replicas would send the jobs' secrets in plain text, which would defeat TLS on this
             // port.
             if let Some(address) = address.filter(|address| self.requires_tls(*address) && self.ca.is_none()) {

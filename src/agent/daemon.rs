@@ -14,21 +14,17 @@
 //! * When [`run`] returns, nothing that it started is still running, except for jobs and their supervisors.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::join_all;
-use remuda_client::{AccessToken, Client, ClientBuilder, transport_is_private};
+use remuda_client::{AccessToken, transport_is_private};
 use remuda_daemon::{notify, parent};
-use remuda_transport::{Acceptor, CANCELLED_CALLS, Fingerprint, Protocol, make};
-use remuda_wire::agent::v1::execution_service_server::ExecutionServiceServer;
-use remuda_wire::agent::v1::output_service_server::OutputServiceServer;
+use remuda_transport::Protocol;
 use remuda_wire::convert::agent::{COMMANDS_CAPABILITY, MEASURE_HOST_CAPABILITY};
-use remuda_wire::execution_endpoint::ExecutionEndpoint;
+use remuda_wire::execution_endpoint::CALLBACK_CAPABILITY;
 use remuda_wire::v1;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -58,10 +54,11 @@ mod interrupted_runs;
 mod names;
 #[cfg(all(test, debug_assertions))]
 mod oom_kills;
+mod serving;
 #[cfg(test)]
 mod tests;
 
-/// Limits for the execution service and for shutdown.
+/// Timeouts for shutdown.
 mod limits {
     use std::time::Duration;
 
@@ -72,12 +69,6 @@ mod limits {
     /// The time allowed, after the grace period, for ending a detached job when the agent shuts down. Collecting the
     /// job's result files may use half of it.
     pub(super) const DETACHED_JOB_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
-    /// The maximum HTTP/2 frame size in bytes. The default of 16 KiB has too much overhead per frame. Frames cannot be
-    /// much larger, because a ping queued behind one must be answered within 3 s even on a slow link.
-    pub(super) const MAX_FRAME_BYTES: u32 = 128 << 10;
-    /// The HTTP/2 flow control windows per call and per connection, in bytes. Each holds several chunks of input.
-    pub(super) const HTTP2_STREAM_WINDOW_BYTES: u32 = 2 << 20;
-    pub(super) const HTTP2_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 }
 
 /// Runs an agent until `shutdown` is cancelled or, with `exit_with_parent`, until the parent process dies.
@@ -165,11 +156,7 @@ impl Agent {
             folder: state_dir,
         });
 
-        let listener = TcpListener::bind(config.listen).await;
-        let listener = listener.with_context(|| format!("cannot listen on {} (setting `listen`)", config.listen))?;
-        let (acceptor, certificate) =
-            build_connection_acceptor(&context.folder, config.execution_requires_tls(), Protocol::Grpc)?;
-        let endpoint = config.execution_address(listener.local_addr()?);
+        let (connections, endpoint) = serving::accept_connections(config, &context).await?;
 
         if let Some(templates) = context.cleaner.templates() {
             let active = records.iter().filter(|(_, record)| record.facts.retired.is_none());
@@ -195,7 +182,7 @@ impl Agent {
             commands: config.commands,
         };
         executions.resume().await;
-        let serving = serve_grpc_services(listener, acceptor, executions, status.subscribe(), stop.clone())?;
+        let serving = serving::serve_grpc_services(connections, executions, status.subscribe(), stop.clone())?;
 
         let capabilities = host.capabilities();
         let mut missing_capabilities = capabilities.missing();
@@ -210,14 +197,17 @@ impl Agent {
         let mut present_capabilities = capabilities.present();
         if !config.commands && config.measure_host == Some(true) {
             present_capabilities.push(MEASURE_HOST_CAPABILITY.to_owned());
-            present_capabilities.sort();
         }
+        if config.uses_callbacks() {
+            present_capabilities.push(CALLBACK_CAPABILITY.to_owned());
+        }
+        present_capabilities.sort();
 
         let description = HostDescription {
             machine_id: machine,
             boot_id: boot_id.clone(),
-            execution_endpoint: ExecutionEndpoint { address: endpoint, certificate }.to_string(),
-            replicas: config.endpoints.clone(),
+            execution_endpoint: endpoint.to_string(),
+            replicas: config.first_hops(),
             capabilities: present_capabilities,
             missing_capabilities,
         };
@@ -476,28 +466,12 @@ fn describe_workers(
 /// Creates the agent's connection to the replicas. The agent's key serves as its access token, and is sent only if no
 /// endpoint could expose it to eavesdroppers.
 fn create_cluster_link(config: &AgentConfig, identity: &Identity) -> Result<Arc<Link>, remuda_client::Error> {
-    let builder = Client::builder(&config.endpoints).sticky().replicas_file(config.state_dir.join("replicas.json"));
-    let builder = config.ca.iter().fold(builder, ClientBuilder::ca_file);
+    let builder = config.client_builder().sticky().replicas_file(config.state_dir.join("replicas.json"));
     let client = builder.clone().build()?;
     if !client.endpoints().urls().iter().all(|url| transport_is_private(url)) {
         return Ok(Link::over(client));
     }
     Ok(Link::over(builder.token(AccessToken::of_agent(&identity.id, identity.key)).build()?))
-}
-
-/// Returns the acceptor for a listener. If `secure` is set, it uses TLS with the agent's certificate, whose fingerprint
-/// is also returned.
-fn build_connection_acceptor(
-    state_dir: &StateFolder,
-    secure: bool,
-    protocol: Protocol,
-) -> anyhow::Result<(Acceptor, Option<Fingerprint>)> {
-    if !secure {
-        return Ok((Acceptor::default(), None));
-    }
-    let text = state_dir.certificate()?;
-    let name = Path::new("the agent's certificate");
-    Ok((Acceptor::with_certificate(name, &text, protocol)?, Some(make::fingerprint(name, &text)?)))
 }
 
 /// Returns a function that checks that the agent serves at least one worker, and otherwise gives the reason.
@@ -537,68 +511,12 @@ async fn serve_admin_pages(
     ready: impl Fn() -> Result<(), String> + Clone + Send + Sync + 'static,
 ) -> anyhow::Result<()> {
     let Some(address) = config.admin else { return Ok(()) };
-    let (acceptor, _) = build_connection_acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
+    let (acceptor, _) =
+        serving::build_connection_acceptor(&context.folder, config.requires_tls(address), Protocol::Http)?;
     let bound = metrics::serve(address, acceptor, Arc::clone(&context.metrics), ready, context.stop.clone()).await;
     let bound = bound.with_context(|| format!("cannot listen on {address} (setting `admin`)"))?;
     tracing::info!(%bound, "metrics served");
     Ok(())
-}
-
-/// Serves the execution, output, health and reflection services until `stop` is cancelled.
-fn serve_grpc_services(
-    listener: TcpListener,
-    acceptor: Acceptor,
-    executions: Executions,
-    mut session: watch::Receiver<SessionStatus>,
-    stop: CancellationToken,
-) -> anyhow::Result<tokio::task::JoinHandle<()>> {
-    let (reporter, health) = tonic_health::server::health_reporter();
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(remuda_wire::FILE_DESCRIPTOR_SET)
-            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            .with_service_name("remuda.agent.v1.ExecutionService")
-            .with_service_name("grpc.health.v1.Health")
-    };
-
-    let serving = tonic::transport::Server::builder()
-        .http2_max_pending_accept_reset_streams(Some(CANCELLED_CALLS))
-        .http2_keepalive_interval(Some(Duration::from_secs(30)))
-        .max_frame_size(limits::MAX_FRAME_BYTES)
-        .initial_stream_window_size(limits::HTTP2_STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(limits::HTTP2_CONNECTION_WINDOW_BYTES)
-        .add_service(health)
-        .add_service(reflection().build_v1()?)
-        .add_service(reflection().build_v1alpha()?)
-        .add_service(OutputServiceServer::new(executions.clone()))
-        .add_service(ExecutionServiceServer::new(executions))
-        .serve_with_incoming_shutdown(remuda_transport::incoming(listener, acceptor), stop.clone().cancelled_owned());
-
-    tokio::spawn(async move {
-        loop {
-            // Without a session, running executions continue, but the agent is not ready to accept new ones.
-            let status = if session.borrow_and_update().is_open() {
-                tonic_health::ServingStatus::Serving
-            } else {
-                tonic_health::ServingStatus::NotServing
-            };
-            reporter.set_service_status("remuda.agent.v1.ExecutionService", status).await;
-            tokio::select! {
-                changed = session.changed() => if changed.is_err() { return },
-                () = stop.cancelled() => return,
-            }
-        }
-    });
-
-    Ok(tokio::spawn(async move {
-        if let Err(error) = serving.await {
-            tracing::error!(
-                %error,
-                "the execution service has failed: restart the agent to run jobs on this host again"
-            );
-        }
-    }))
 }
 
 /// Returns this machine's ID. Falls back to the host name, because containers often have no machine ID.

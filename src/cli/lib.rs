@@ -145,7 +145,16 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
 }
 
 /// Runs `command` until it finishes or a termination signal arrives. Dropping the command cancels its pending requests.
-async fn run_until_signal(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+fn run_until_signal<'a, T>(
+    command: impl Future<Output = Result<T, Failure>> + 'a,
+) -> impl Future<Output = Result<T, Failure>> {
+    // The box keeps the optimizer from merging all commands into one huge function.
+    run_boxed_until_signal(Box::pin(command))
+}
+
+async fn run_boxed_until_signal<T>(
+    command: futures_util::future::LocalBoxFuture<'_, Result<T, Failure>>,
+) -> Result<T, Failure> {
     let mut signals = signals::TerminationSignals::new()?;
     tokio::select! {
         done = command => done,

@@ -10,6 +10,7 @@
 //! repeat, so callers recover from a broken relay as they do from any broken connection.
 
 mod outage;
+mod silence;
 mod tunnel;
 
 use std::pin::pin;
@@ -18,11 +19,12 @@ use std::time::Duration;
 
 use remuda_transport::{ByteStream, DialError, Dialer};
 use remuda_wire::agent::v1::LeaseProof;
-use remuda_wire::execution_endpoint::ExecutionEndpoint;
+use remuda_wire::execution_endpoint::{ExecutionEndpoint, OUTBOUND_ONLY_ADDRESS};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
 pub(crate) use self::outage::AgentOutage;
+use self::silence::with_silence_timeout;
 use crate::client::Client;
 use crate::confidentiality::is_loopback;
 use crate::endpoints::agent_route;
@@ -33,6 +35,9 @@ use crate::lease::LeaseKey;
 /// How long a direct connection to an agent may take before the client also tries to connect through a replica. It is
 /// enough for the TCP and TLS handshakes within a region.
 const RELAY_DELAY: Duration = Duration::from_millis(200);
+/// The timeout for a ping to an agent. It is only a last resort, because either `silence.rs` or the relaying replica
+/// notices a dead agent within seconds.
+const PING_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The key in an error's metadata that holds the address of an agent that could not be reached.
 pub(crate) const AGENT_ADDRESS: &str = "agent_address";
@@ -61,7 +66,8 @@ impl Client {
             endpoint: route.endpoint.clone(),
             dialer: Dialer::to_certificate(certificate),
         };
-        Ok(remuda_transport::connect_with(&route.endpoint, move || connector.clone().connect()))
+        let endpoint = route.endpoint.keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true);
+        Ok(remuda_transport::connect_with(&endpoint, move || connector.clone().connect()))
     }
 }
 
@@ -79,6 +85,10 @@ impl AgentConnector {
     /// Connects to the agent directly and, if that is slow or fails, also through a replica. Returns whichever
     /// connection is established first.
     async fn connect(self) -> Connected {
+        if self.address == OUTBOUND_ONLY_ADDRESS {
+            return self.connect_through_replica().await.map_err(|relayed| self.unreachable_error(None, &relayed));
+        }
+
         let needs_relay = &self.client.inner.needs_relay;
         let delay = if needs_relay.load(Ordering::Relaxed) { Duration::ZERO } else { RELAY_DELAY };
         let mut direct = pin!(self.dialer.open(self.endpoint.uri(), crate::route::CONNECT_TIMEOUT));
@@ -90,7 +100,7 @@ impl AgentConnector {
 
         loop {
             if let (Some(direct), Some(relayed)) = (&direct_error, &relay_error) {
-                return Err(self.unreachable_error(direct, relayed));
+                return Err(self.unreachable_error(Some(direct), relayed));
             }
 
             tokio::select! {
@@ -98,7 +108,7 @@ impl AgentConnector {
                 result = &mut direct, if direct_error.is_none() => match result {
                     Ok(connection) => {
                         needs_relay.store(false, Ordering::Relaxed);
-                        return Ok(connection);
+                        return Ok(with_silence_timeout(connection));
                     }
                     Err(error) => {
                         direct_error = Some(error);
@@ -119,7 +129,9 @@ impl AgentConnector {
 
     async fn connect_through_replica(&self) -> Connected {
         let tunnel = Box::pin(tunnel::open(&self.client, &self.proof)).await?;
-        let secured = self.dialer.handshake_over(self.endpoint.uri(), tunnel).await;
+        let connection = if tunnel.is_monitored { tunnel.connection } else { with_silence_timeout(tunnel.connection) };
+
+        let secured = self.dialer.handshake_over(self.endpoint.uri(), connection).await;
         secured
             .map_err(|error| Error::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, error.to_string()))
     }
@@ -127,7 +139,7 @@ impl AgentConnector {
     /// Combines the errors of the direct and the relayed attempt to connect to an agent. The result is transient even
     /// if the replica refused to relay, because the direct connection may have failed only because the agent is
     /// restarting.
-    fn unreachable_error(&self, direct: &DialError, relayed: &Error) -> Error {
+    fn unreachable_error(&self, direct: Option<&DialError>, relayed: &Error) -> Error {
         if relayed.fact("from_agent").is_some() {
             return relayed.clone();
         }
@@ -136,12 +148,14 @@ impl AgentConnector {
         } else {
             relayed.message()
         };
-        let reason =
-            if remuda_transport::tls_mismatch(direct).is_some() { reason::TLS_FAILED } else { reason::UNREACHABLE };
+        let is_mismatch = direct.is_some_and(|direct| remuda_transport::tls_mismatch(direct).is_some());
+        let reason = if is_mismatch { reason::TLS_FAILED } else { reason::UNREACHABLE };
+
+        let direct = direct.map(|direct| format!(" at {}, either directly ({direct}) or", self.address));
         let message = format!(
-            "cannot connect to the agent of {} at {}, either directly ({direct}) or through a replica \
-             ({relay_failure})",
-            self.proof.worker, self.address
+            "cannot connect to the agent of {}{} through a replica ({relay_failure})",
+            self.proof.worker,
+            direct.unwrap_or_default()
         );
         Error::local(reason, Code::Unavailable, Outcome::Absent, message).with_fact(AGENT_ADDRESS, &self.address)
     }

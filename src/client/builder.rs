@@ -48,7 +48,15 @@ impl Client {
     /// ```
     pub fn builder<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> ClientBuilder {
         let endpoints = endpoints.into_iter().map(|endpoint| endpoint.as_ref().to_owned()).collect();
-        ClientBuilder { endpoints, fixed: false, sticky: false, ca: None, token: None, proxy: None, replicas_file: None }
+        ClientBuilder {
+            endpoints,
+            fixed: false,
+            sticky: false,
+            ca: None,
+            token: None,
+            proxy: None,
+            replicas_file: None,
+        }
     }
 }
 
@@ -122,7 +130,8 @@ impl ClientBuilder {
             CaSource::InFile(path) => Dialer::trusting(&path),
         });
         let dialer = dialer.transpose().map_err(|error| Error::invalid(error.to_string()))?;
-        let proxy = self.proxy.map_or(Ok(None), |url| url.parse()).map_err(|error| Error::invalid(error.to_string()))?;
+        let proxy =
+            self.proxy.map_or(Ok(None), |url| url.parse()).map_err(|error| Error::invalid(error.to_string()))?;
         let mut endpoints = Endpoints::with_dialer(&self.endpoints, dialer, proxy)?;
         if self.fixed {
             endpoints = endpoints.fixed();

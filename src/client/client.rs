@@ -126,7 +126,9 @@ impl Client {
 
     /// Returns a clone of this client that sends no access token. Its calls are unary, because opening a shared stream
     /// requires an access token.
-    pub(crate) fn without_token(&self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_token(&self) -> Self {
         Self { streams: None, sends_token: false, ..self.clone() }
     }
 

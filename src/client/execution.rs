@@ -364,8 +364,9 @@ impl Execution {
                 let (lease, execution) = self.command_reference();
                 WriteInputRequest { lease, execution, offset, data: chunk.to_vec(), end: end && last }
             };
+            let timeout = limits::AGENT_CALL_TIMEOUT + transfer_allowance(chunk.len());
             let accepted = self
-                .call_with_request_builder(request, async |mut agent, r| agent.write_input(r).await)
+                .call_with_request_builder(request, timeout, async |mut agent, r| agent.write_input(r).await)
                 .await?
                 .accepted;
 
@@ -491,12 +492,17 @@ impl Execution {
         Q: Clone,
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
-        self.call_with_request_builder(|| request.clone(), send).await
+        self.call_with_request_builder(|| request.clone(), limits::AGENT_CALL_TIMEOUT, send).await
     }
 
     /// Retries a call like [`Execution::call`], but builds the request for each attempt, which avoids cloning a large
     /// request.
-    async fn call_with_request_builder<Q, A, F>(&self, request: impl Fn() -> Q, send: F) -> Result<A, Error>
+    async fn call_with_request_builder<Q, A, F>(
+        &self,
+        request: impl Fn() -> Q,
+        timeout: Duration,
+        send: F,
+    ) -> Result<A, Error>
     where
         F: AsyncFn(ExecutionServiceClient<Channel>, Request<Q>) -> Result<tonic::Response<A>, Status>,
     {
@@ -505,10 +511,10 @@ impl Execution {
 
         loop {
             let mut sent = Request::new(request());
-            sent.set_timeout(limits::AGENT_CALL_TIMEOUT);
+            sent.set_timeout(timeout);
             let error = match self.agent_client() {
                 Err(error) => error,
-                Ok(agent) => match tokio::time::timeout(limits::AGENT_CALL_TIMEOUT, send(agent, sent)).await {
+                Ok(agent) => match tokio::time::timeout(timeout, send(agent, sent)).await {
                     Ok(Ok(response)) => {
                         self.connection.lock().has_responded = true;
                         return Ok(response.into_inner());
@@ -576,6 +582,13 @@ impl Execution {
         }
         Ok(())
     }
+}
+
+/// Returns the extra time for a call to an agent that carries `bytes`, since many copies may share a narrow link. Pings
+/// detect a dead agent much sooner.
+pub(crate) fn transfer_allowance(bytes: usize) -> Duration {
+    const MIN_BYTES_PER_SECOND: u64 = 4 << 10;
+    Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND)
 }
 
 pub(crate) fn lease_proof(key: &LeaseKey) -> LeaseProof {

@@ -25,6 +25,8 @@ use crate::name::WorkerId;
 const OUTPUT_POLL_TIMEOUT: prost_types::Duration = prost_types::Duration { seconds: 2, nanos: 0 };
 /// The timeout for one call to the agent.
 const AGENT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of bytes of one stream that an agent returns at once.
+const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
 impl Client {
     /// Renames the job that holds a lease and adds labels to it. An empty `name` leaves the name unchanged.
@@ -137,7 +139,7 @@ impl Logs {
             stored: Some(true),
             ..ReadOutputRequest::default()
         };
-        self.await_response(self.agent.clone().read_output(request)).await.map(drop)
+        self.await_response(0, self.agent.clone().read_output(request)).await.map(drop)
     }
 
     /// Lists the job's commands.
@@ -148,6 +150,7 @@ impl Logs {
     /// agent does not respond.
     pub async fn commands(&self) -> Result<ListCommandsResponse, Error> {
         self.await_response(
+            0,
             self.agent.clone().list_commands(ListCommandsRequest { lease: Some(lease_proof(&self.key)) }),
         )
         .await
@@ -186,20 +189,29 @@ impl Logs {
         let lease = Some(lease_proof(&self.key));
         let id = id.to_owned();
         let wait = wait.then_some(OUTPUT_POLL_TIMEOUT);
-        self.await_response(self.agent.clone().read_output(ReadOutputRequest {
-            lease,
-            id,
-            stdout_offset,
-            stderr_offset,
-            wait,
-            ordered,
-            stored: self.will_confirm.then_some(false),
-        }))
+        self.await_response(
+            MAX_OUTPUT_BYTES,
+            self.agent.clone().read_output(ReadOutputRequest {
+                lease,
+                id,
+                stdout_offset,
+                stderr_offset,
+                wait,
+                ordered,
+                stored: self.will_confirm.then_some(false),
+            }),
+        )
         .await
     }
 
-    async fn await_response<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
-        let response = tokio::time::timeout(AGENT_CALL_TIMEOUT, call).await;
+    /// Waits for the response to `call`, which may have about `bytes` bytes.
+    async fn await_response<T>(
+        &self,
+        bytes: usize,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Error> {
+        let response =
+            tokio::time::timeout(AGENT_CALL_TIMEOUT + crate::execution::transfer_allowance(bytes), call).await;
         match response.map_err(|_| self.as_unreachable(Error::agent_unreachable("the call timed out")))? {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {

@@ -47,7 +47,10 @@ pub struct Login {
 
 impl PartialEq for Login {
     fn eq(&self, other: &Self) -> bool {
-        self.endpoints == other.endpoints && self.ca == other.ca && self.token == other.token && self.proxy == other.proxy
+        self.endpoints == other.endpoints
+            && self.ca == other.ca
+            && self.token == other.token
+            && self.proxy == other.proxy
     }
 }
 

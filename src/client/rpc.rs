@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use remuda_wire::v1::{self, RequestOptions, ResponseHeader, lease_answer, lease_call};
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -88,19 +89,20 @@ macro_rules! calls {
         impl Call for v1::$request {
             type Answer = v1::$answer;
 
-            // This future takes kilobytes, so box it. Otherwise every enclosing future, even that of a streamed call,
-            // would be as large and would be copied on each move.
+            // This future takes kilobytes, so box it. Otherwise every enclosing future would be as large, and every
+            // crate that makes the call would compile it again.
             fn send(
                 self,
                 channel: Channel,
                 timeout: Duration,
             ) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send {
-                Box::pin(async move {
+                async move {
                     let mut request = with_access_token(self);
                     request.set_timeout(timeout);
                     let mut service = <$client>::new(channel).max_decoding_message_size(pipe::limits::ANSWER_BYTES);
                     service.$method(request).await
-                })
+                }
+                .boxed()
             }
 
             $(fn purpose(&self) -> Purpose {
@@ -179,6 +181,9 @@ calls! {
         OpenSessionRequest => open_session, OpenSessionResponse;
         HeartbeatRequest => heartbeat, HeartbeatResponse;
         ReportCleaningRequest => report_cleaning, ReportCleaningResponse;
+    }
+    v1::callback_service_client::CallbackServiceClient<Channel> {
+        CheckAgentRouteRequest => check_agent_route, CheckAgentRouteResponse;
     }
     v1::event_service_client::EventServiceClient<Channel> {
         ListEventsRequest => list_events, ListEventsResponse;

@@ -377,14 +377,12 @@ impl WatchStream {
             return Err(error.clone().with_outcome(Outcome::Absent));
         }
 
-        // If TLS fails at every replica before the watch has started, retrying will not help.
+        // If TLS or the proxy fails at every replica before the watch has started, retrying will not help.
         let is_misconfigured = error.is_misconfiguration()
             && self.token.is_none()
             && (self.tried.is_empty() || self.tried.len() >= self.client.inner.endpoints.urls().len());
         let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
-        if is_misconfigured
-            || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::DEFAULT_RETRY_TIMEOUT)
-        {
+        if is_misconfigured || failing_since.elapsed() > self.options.give_up.unwrap_or(limits::DEFAULT_RETRY_TIMEOUT) {
             self.failing_since = None;
             return Err(error.clone().with_outcome(Outcome::Absent));
         }

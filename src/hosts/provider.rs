@@ -98,7 +98,7 @@ impl Provider {
         // too.
         command.envs([("GARM_CONTROLLER_ID", fleet_id), ("GARM_POOL_ID", fleet_id), ("GARM_COMMAND", verb)]);
         command.env("GARM_INTERFACE_VERSION", "v0.1.0").env("GARM_PROVIDER_CONFIG_FILE", &self.config);
-        for variable in Login::CONFLICTING_VARIABLES.into_iter().chain([Login::VARIABLE]) {
+        for variable in Login::CONFLICTING_VARIABLES.into_iter().chain([Login::VARIABLE, Login::PROXY_VARIABLE]) {
             command.env_remove(variable);
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);

@@ -58,7 +58,7 @@ pub struct Admin {
 
 /// Serves the admin pages and the routes in `more` until the process exits or the replica closes.
 pub async fn serve(listener: TcpListener, acceptor: Acceptor, admin: Arc<Admin>, more: Router) {
-    let port = AdminListener(bounded_listener::incoming(listener, acceptor, Port::Admin).boxed());
+    let port = AdminListener(bounded_listener::incoming(listener, acceptor, Port::Admin, None).boxed());
     let closing = admin.closing.clone();
     let router = Router::new()
         .route("/metrics", get(metrics))

@@ -20,6 +20,7 @@
 
 pub mod access;
 pub mod admin;
+mod callbacks;
 pub mod config;
 pub mod console;
 mod diagnostics;
@@ -246,6 +247,7 @@ fn start_serving(
     let (routes, health) = serve::routes(replica)?;
     console.open(replica.clone(), routes.clone());
     service::leader_calls::serve_peers(replica);
+    node.serve_callbacks(replica.callbacks.clone());
 
     tokio::spawn(liveness.clone().run(node.clone(), closing.clone()));
     tokio::spawn(renewals.clone().run());
@@ -343,6 +345,8 @@ impl StartupComponents {
             minutes: self.minutes.clone(),
             refused_agents: self.publisher.refused_agents(),
             unreachable_agents: Arc::default(),
+            callbacks: Arc::default(),
+            relay_limits: service::relay::RelayLimits::new(self.metrics.relayed_connections()),
             health: HealthMonitor::new(node.clone(), self.metrics.clone(), &settings),
             backups,
             settings,

@@ -180,6 +180,11 @@ impl Metrics {
         self.limits.count(limit);
     }
 
+    /// Returns the gauge of the connections that this replica has open to agents.
+    pub(crate) fn relayed_connections(&self) -> prometheus_client::metrics::gauge::Gauge {
+        self.limits.relayed_connections.clone()
+    }
+
     /// Counts a proposal that failed in replication.
     pub fn count_failed_proposal(&self, error: &ProposeError) {
         self.replication.count_failed_proposal(error);

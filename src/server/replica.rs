@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
 use crate::access::{self, About, Access};
+use crate::callbacks::Callbacks;
 use crate::config::ServerConfig;
 use crate::diagnostics::minute_statistics::Minutes;
 use crate::diagnostics::refused_agents::RefusedAgents;
@@ -24,6 +25,7 @@ use crate::metrics::Metrics;
 use crate::raft::Node;
 use crate::raft::propose::{Committed, ProposeError, Proposed};
 use crate::replica::request_spans::JobSpans;
+use crate::service::relay::RelayLimits;
 use crate::tasks::backups::Backups;
 use crate::tasks::liveness::Liveness;
 use crate::tasks::liveness::open_acquires::OpenAcquires;
@@ -56,6 +58,10 @@ pub struct Replica {
     pub refused_agents: Arc<RefusedAgents>,
     /// The agents to which this replica could not relay a connection.
     pub unreachable_agents: Arc<UnreachableAgents>,
+    /// The callbacks that this replica awaits, and the agents that it can ask for one.
+    pub(crate) callbacks: Arc<Callbacks>,
+    /// The limits on this replica's connections to agents.
+    pub(crate) relay_limits: RelayLimits,
     /// The backup scheduler, or `None` if scheduled backups are not configured.
     pub backups: Option<Arc<Backups>>,
     /// The health monitor for this replica and its cluster.

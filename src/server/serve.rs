@@ -19,6 +19,7 @@ use remuda_transport::{Acceptor, CANCELLED_CALLS, CoalescedWrites, Connection, J
 use remuda_wire::FILE_DESCRIPTOR_SET;
 use remuda_wire::v1::access_service_server::AccessServiceServer;
 use remuda_wire::v1::agent_service_server::AgentServiceServer;
+use remuda_wire::v1::callback_service_server::CallbackServiceServer;
 use remuda_wire::v1::cluster_service_server::ClusterServiceServer;
 use remuda_wire::v1::event_service_server::EventServiceServer;
 use remuda_wire::v1::host_service_server::HostServiceServer;
@@ -38,6 +39,7 @@ use crate::health::readiness::is_ready;
 use crate::replica::Replica;
 use crate::service::access::AccessService;
 use crate::service::agent::AgentService;
+use crate::service::callback::CallbackService;
 use crate::service::cluster::ClusterService;
 use crate::service::event::EventService;
 use crate::service::host::HostService;
@@ -82,7 +84,7 @@ mod limits {
 pub const SOCKET: &str = "admin.sock";
 
 /// The service names reported through the gRPC health protocol. The empty name stands for the whole server.
-const HEALTH_SERVICE_NAMES: [&str; 12] = [
+const HEALTH_SERVICE_NAMES: [&str; 13] = [
     "",
     "remuda-readiness",
     "remuda.v1.PoolService",
@@ -95,6 +97,7 @@ const HEALTH_SERVICE_NAMES: [&str; 12] = [
     "remuda.v1.HostService",
     "remuda.v1.JobService",
     "remuda.v1.RelayService",
+    "remuda.v1.CallbackService",
 ];
 
 /// Keeps the gRPC health status in sync with the replica's readiness until the replica closes.
@@ -129,7 +132,9 @@ pub async fn set_health(reporter: &HealthReporter, serving: bool) {
 /// Fails if the reflection service cannot be built from the protobuf descriptors.
 pub fn routes(replica: &Arc<Replica>) -> Result<(Routes, HealthReporter), tonic_reflection::server::Error> {
     let (reporter, health) = tonic_health::server::health_reporter();
+    let callbacks = CallbackServiceServer::new(CallbackService::new(replica.clone()));
     let mut routes = Routes::new(health)
+        .add_service(callbacks.max_decoding_message_size(remuda_transport::paced::MAX_FRAME_BYTES))
         .add_service(PoolServiceServer::new(PoolService::new(replica.clone())))
         .add_service(WorkerServiceServer::new(WorkerService::new(replica.clone())))
         .add_service(LeaseServiceServer::new(LeaseService::new(replica.clone())))

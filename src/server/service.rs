@@ -7,6 +7,7 @@ pub mod access;
 pub mod agent;
 mod backup;
 mod call;
+pub(crate) mod callback;
 pub mod cluster;
 pub mod event;
 mod history;

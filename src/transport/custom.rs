@@ -14,6 +14,12 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
 
+impl tonic::transport::server::Connected for Box<dyn ByteStream> {
+    type ConnectInfo = ();
+
+    fn connect_info(&self) {}
+}
+
 /// Returns a channel like [`connect`](crate::connect), which calls `open` whenever it needs a connection. An error from
 /// `open` becomes a source of the call's status.
 pub fn connect_with<F, E>(endpoint: &Endpoint, open: impl Fn() -> F + Send + 'static) -> Channel

@@ -9,6 +9,8 @@
 //!   calls.rs         many calls over one stream: the client side, with the server side in calls/server.rs
 //!   coalesced.rs     wraps a connection to make fewer and larger writes
 //!   custom.rs        makes channels from connections that the caller opens
+//!   chunks.rs        makes a connection from streams of messages
+//!   paced.rs         carries an agent's callback without filling the queues of routers
 //!   joint_tasks.rs   runs a connection and its calls as one task
 //!   make.rs          creates and describes certificates, with the feature `make`
 //! ```
@@ -26,6 +28,7 @@
 //! * Plaintext is used instead of TLS only where that is allowed, and never after a certificate was rejected.
 
 pub mod calls;
+mod chunks;
 mod coalesced;
 mod custom;
 mod dial;
@@ -37,6 +40,7 @@ mod listen;
 #[cfg(feature = "make")]
 pub mod make;
 mod metrics;
+pub mod paced;
 mod pem;
 mod pem_file;
 mod proxy;
@@ -50,6 +54,7 @@ use std::sync::{Arc, LazyLock};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
 
+pub use chunks::join_chunks;
 pub use coalesced::CoalescedWrites;
 pub use custom::{ByteStream, connect_with};
 pub use dial::{DialError, Dialer, connect, connect_plain, connect_through, connect_with_guard, tls_mismatch};

@@ -29,6 +29,7 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use tokio_util::either::Either;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use crate::custom::ByteStream;
 use crate::files::{ReloadingFiles, check_replacement_certificate};
 use crate::pem_file::PemFile;
 use crate::{ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider};
@@ -250,6 +251,20 @@ impl Acceptor {
             self.log_rejection(from, why);
         }
         connection
+    }
+
+    /// Performs the TLS handshake over a connection that did not arrive on a port.
+    ///
+    /// # Errors
+    /// Fails if the handshake fails, or if this acceptor has no certificate or requires one from clients.
+    pub async fn handshake_over(&self, stream: Box<dyn ByteStream>) -> io::Result<Box<dyn ByteStream>> {
+        let side = self.tls.as_ref().ok_or(io::ErrorKind::Unsupported)?.current().await;
+        if side.name.is_some() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+
+        let handshake = TlsAcceptor::from(Arc::clone(&side.config)).accept(stream);
+        Ok(Box::new(tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, handshake).await??))
     }
 
     async fn handshake(&self, tls: &Arc<ReloadingFiles<ServerTls>>, stream: TcpStream) -> io::Result<Connection> {

@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "remuda/v1/worker.proto",
         "remuda/v1/lease.proto",
         "remuda/v1/event.proto",
+        "remuda/v1/callback.proto",
         "remuda/v1/agent.proto",
         "remuda/v1/cluster.proto",
         "remuda/v1/access.proto",
@@ -39,7 +40,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     std::fs::write(out.join("remuda.bin"), descriptors.encode_to_vec())?;
     let config = || {
-        let shared_buffers = [".remuda.raft.v1", ".remuda.v1.RelayToAgentRequest", ".remuda.v1.RelayToAgentResponse"];
+        let shared_buffers = [
+            ".remuda.raft.v1",
+            ".remuda.v1.RelayToAgentRequest",
+            ".remuda.v1.RelayToAgentResponse",
+            ".remuda.v1.AnswerCallbackRequest.data",
+            ".remuda.v1.AnswerCallbackResponse.data",
+        ];
         let config = tonic_prost_build::configure().emit_rerun_if_changed(false);
         shared_buffers.into_iter().fold(config, tonic_prost_build::Builder::bytes)
     };

@@ -238,12 +238,15 @@ reasons! {
          `hosts.keep_results`."
     HOST_UNREACHABLE FailedPrecondition Absent 0
         "The job's host is not responding, or this replica cannot reach it."
-        "Wait until the host is back, or let the replicas reach the `listen` port of its agent. `remuda logs` also \
-         tries the host directly."
+        "Wait until the host is back. If it is behind NAT or a firewall, set `callbacks = true` for its agent. \
+         `remuda logs` also tries the host directly."
     NOT_RELAYED FailedPrecondition Absent 0
         "Replicas do not relay connections to this agent, because it uses plain text, has a loopback or link-local \
          address, or advertises an address that leads to another service."
         "In the agent's settings, set `ca`, and set `listen` or `advertise` to an address that the replicas can reach."
+    TICKET_UNKNOWN FailedPrecondition Absent 0
+        "The ticket of an agent's callback has been used, has expired or was issued for another agent."
+        "The client tries again by itself. If it persists, check why the host takes seconds to connect to the replicas."
     TOO_MANY_RELAYS Unavailable Absent 200
         "The replica already relays 32 connections for this job, or too many for the account or in total."
         "Retry, or ask another replica. If it persists, let clients reach the agents directly."

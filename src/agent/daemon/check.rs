@@ -1,7 +1,6 @@
 //! Checks the files, programs and groups that an agent's settings refer to, without starting the agent.
 
 use anyhow::Context as _;
-use remuda_client::{Client, ClientBuilder};
 
 use crate::config::AgentConfig;
 use crate::sandbox::{HIDDEN, JobDefaults, Launcher};
@@ -14,7 +13,7 @@ use crate::sandbox::{HIDDEN, JobDefaults, Launcher};
 pub fn check(config: &AgentConfig) -> anyhow::Result<()> {
     checked_launcher(config)?;
     JobDefaults::from_config(config).context("cannot apply the settings for jobs")?;
-    config.ca.iter().fold(Client::builder(&config.endpoints), ClientBuilder::ca_file).build()?;
+    config.client_builder().build()?;
     Ok(())
 }
 

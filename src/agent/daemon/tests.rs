@@ -201,10 +201,15 @@ async fn metrics_are_served_and_count_runs_and_heartbeats() {
     let metrics = Metrics::new();
     let stop = CancellationToken::new();
     let any = ([127, 0, 0, 1], 0).into();
-    let bound =
-        metrics::serve(any, Acceptor::default(), Arc::clone(&metrics), || Err("session none".into()), stop.clone())
-            .await
-            .unwrap();
+    let bound = metrics::serve(
+        any,
+        remuda_transport::Acceptor::default(),
+        Arc::clone(&metrics),
+        || Err("session none".into()),
+        stop.clone(),
+    )
+    .await
+    .unwrap();
 
     metrics.heartbeat_answered();
     metrics.run_began();

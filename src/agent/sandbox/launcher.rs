@@ -40,9 +40,11 @@ pub(crate) const EXIT_NOT_EXECUTABLE: u8 = 126;
 /// The exit code for a command that was not found, following the shell convention.
 pub(crate) const EXIT_NOT_FOUND: u8 = 127;
 
-/// The agent's environment variables that hooks must not inherit: its access token and its service manager's variables.
+/// The agent's environment variables that hooks must not inherit: its credentials and its service manager's variables.
 /// A program that uses the latter, such as `podman run`, would report to the service manager on the agent's behalf.
-const AGENT_ONLY_VARIABLES: [&str; 8] = [
+const AGENT_ONLY_VARIABLES: [&str; 10] = [
+    "REMUDA_AGENT__PROXY",
+    "REMUDA_PROXY",
     "REMUDA_TOKEN",
     "REMUDA_TOKEN_FILE",
     "NOTIFY_SOCKET",

@@ -10,7 +10,7 @@
 //! it. Otherwise the agents of a large fleet would react to a slow replica by reconnecting, which slows it down
 //! further.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -23,6 +23,7 @@ use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use tokio::sync::watch;
 use tonic::{Code, Response, Status, Streaming};
 
+mod callbacks;
 mod reports;
 #[cfg(test)]
 mod tests;
@@ -70,6 +71,7 @@ pub struct Link {
     /// Wakes the session's heartbeat loop, so that it sends the next heartbeat immediately.
     pub(super) heartbeat_wanted: tokio::sync::Notify,
     client: Client,
+    callbacks: OnceLock<Arc<callbacks::Callbacks>>,
     reports: reports::ReportStreams,
     /// The URL of the replica that most recently failed to respond to a call.
     unresponsive: watch::Sender<String>,
@@ -93,6 +95,7 @@ impl Link {
         Arc::new(Self {
             heartbeat_wanted: tokio::sync::Notify::new(),
             client,
+            callbacks: OnceLock::new(),
             reports: reports::ReportStreams::default(),
             unresponsive: watch::Sender::default(),
             allowance: Mutex::default(),
@@ -186,6 +189,11 @@ impl Link {
     /// Returns the registry's refusal, or an error if the replica did not respond.
     pub async fn ask_once<R: Call>(&self, request: R) -> Result<R::Answer, Error> {
         Ok(self.client.request_with(self.single_attempt(), request).await?.answer)
+    }
+
+    /// Reads the cluster's feature level. The call has no token, because the agent may not have an account yet.
+    pub(super) async fn feature_level(&self) -> Result<u32, Error> {
+        Ok(self.client.without_token().request(v1::GetTimeRequest {}).await?.feature_level)
     }
 
     /// Opens the stream on which the registry assigns leases and cleaning runs to this agent's workers. The stream has

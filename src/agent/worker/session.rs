@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use remuda_client::{Backoff, Call as _, CallResponse, Error};
+use remuda_wire::execution_endpoint::{CALLBACK_CAPABILITY, CALLBACKS_LEVEL, OUTBOUND_ONLY_ADDRESS};
 use remuda_wire::reasons::{
     self, AGENT_DUPLICATED, AGENT_KEY_MISMATCH, AGENT_NOT_ENROLLED, SESSION_ENDED, TOKEN_EXPIRED,
 };
@@ -62,6 +63,8 @@ mod limits {
     /// How often an agent without workers checks whether it holds job results that no client has read. It has to poll,
     /// because the archive of jobs is loaded in the background at startup.
     pub(super) const RESULTS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+    /// The delay before an agent that cannot reach the cluster asks again for its feature level.
+    pub(super) const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(2);
     /// How long a session must last to count as stable, which resets the backoff for opening the next one.
     pub(super) const STABLE_SESSION_DURATION: Duration = Duration::from_secs(10);
     /// The minimum heartbeat interval, regardless of what the registry requests.
@@ -192,6 +195,7 @@ impl SessionManager {
         let mut joined = false;
         loop {
             self.wait_until_session_is_needed().await;
+            self.wait_until_reachable().await;
             let advertised = self.advertised_endpoint().await;
             let endpoint = advertised.endpoint.clone();
             let message = self.build_open_session_request(self.advance_incarnation(floor).await?, endpoint);
@@ -260,6 +264,34 @@ impl SessionManager {
         self.report_failure(status::ALL_RETIRED.to_owned());
         while !self.has_unread_results() {
             tokio::time::sleep(limits::RESULTS_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the cluster supports callbacks, if the agent depends on them. Its workers would otherwise be leased
+    /// to jobs that cannot start.
+    async fn wait_until_reachable(&self) {
+        let has_callbacks = self.host.capabilities.iter().any(|name| name == CALLBACK_CAPABILITY);
+        if !has_callbacks || !self.host.execution_endpoint.contains(OUTBOUND_ONLY_ADDRESS) {
+            return;
+        }
+
+        let link = &self.workers.context().link;
+        let mut backoff = link::REFUSED;
+        loop {
+            match link.feature_level().await {
+                Ok(CALLBACKS_LEVEL..) => return,
+                Ok(_) => {
+                    self.report_failure(format!(
+                        "`listen = \"none\"` needs feature level {CALLBACKS_LEVEL}: finish upgrading the cluster, or \
+                         give this agent a port"
+                    ));
+                    tokio::time::sleep(backoff.pause()).await;
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "a call to the cluster failed: trying again");
+                    tokio::time::sleep(limits::UNREACHABLE_RETRY_DELAY).await;
+                }
+            }
         }
     }
 
@@ -533,6 +565,7 @@ impl SessionManager {
                         last_message_at = Instant::now();
                         timeout = link.silence_timeout(Some(&message));
                         self.dispatch_assignments(opened, lag, &message);
+                        link.answer_callbacks(&message.callbacks);
                     }
                     Ok(None) => return link::broken("the replica closed the stream"),
                     Err(status) => return Error::from_status(&status),

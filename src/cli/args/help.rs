@@ -26,21 +26,24 @@ const COMMAND_GROUPS: [(&str, &[&str]); 8] = [
 ];
 
 /// The note that replaces the global options in subcommand help, where they would take up most of the space.
-const GLOBAL_OPTIONS_NOTE: &str = "For --cluster, --endpoints, --ca, --token-file, --proxy and --output see `remuda --help`.";
+const GLOBAL_OPTIONS_NOTE: &str =
+    "For --cluster, --endpoints, --ca, --token-file, --proxy and --output see `remuda --help`.";
 
 /// The description of a command that a client-only build lacks.
 const OMITTED_COMMAND_NOTE: &str = "Not included in this client-only build";
 
-/// Prepares the help and usage text that the command line `argv` may print. Hides the global options if `argv` names a
-/// subcommand, and groups the commands and reflows the text if it asks for help.
+/// Adapts the help text to the arguments. Global options are hidden for a subcommand. The text is reflowed only if the
+/// user asks for help.
 pub(super) fn adapt_help_to_args(command: Command, argv: &[OsString]) -> Command {
     let own_args = || argv.iter().skip(1).take_while(|word| *word != "--");
     let is_subcommand = own_args().any(|word| command.find_subcommand(word).is_some());
     // If the global options were not hidden, usage lines would show those set by environment variables as required.
     let command = command.mut_args(|arg| if is_subcommand && arg.is_global_set() { arg.hide(true) } else { arg });
     let wants_help = own_args().any(|word| ["-h", "--help", "help"].iter().any(|flag| word == flag));
+    let wants_version = own_args().any(|word| word == "--version" || word == "-V");
+
     // clap also prints the top-level help when the subcommand is missing.
-    let command = if wants_help || !is_subcommand { group_commands(command) } else { command };
+    let command = if wants_help || !(is_subcommand || wants_version) { group_commands(command) } else { command };
     if wants_help { reflow_after_help(command, false) } else { command }
 }
 

@@ -47,9 +47,10 @@ pub(crate) struct JoinArgs {
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) label: Vec<String>,
     /// Address to listen on. A host defaults to port 7500 on all its addresses. A replica defaults to the address in
-    /// its bundle, and needs this option if that address belongs to a NAT gateway
-    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen_address)]
-    pub(crate) listen: Option<ListenAddress>,
+    /// its bundle, and needs this option if that address belongs to a NAT gateway. With `none`, a host opens no port,
+    /// which is the default behind a proxy
+    #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen)]
+    pub(crate) listen: Option<Listen>,
     /// Address on which to serve metrics and health checks, such as 0.0.0.0 for Prometheus. The port defaults to 7402
     /// for a replica and 7502 for a host. Without this option, a replica serves them on loopback, and a host does not
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse_listen_address)]
@@ -75,7 +76,15 @@ pub(crate) struct JoinArgs {
     pub(crate) no_start: bool,
 }
 
-/// The value of `--listen`.
+/// The value of `--listen`, which holds no address for `none`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Listen(pub(crate) Option<ListenAddress>);
+
+fn parse_listen(text: &str) -> Result<Listen, String> {
+    (text != "none").then(|| parse_listen_address(text)).transpose().map(Listen)
+}
+
+/// An address to listen on, with an optional port.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ListenAddress {
     ip: IpAddr,

@@ -18,11 +18,13 @@
 mod certificate;
 mod files;
 mod host;
+mod host_settings;
 mod membership;
 mod preset;
 mod replica;
 mod replica_settings;
 mod restore;
+mod route;
 mod service;
 mod settings;
 mod startup;
@@ -41,6 +43,7 @@ use crate::output::{self, Format};
 use crate::run_until_signal;
 use files::{Layout, NewFile, User};
 use restore::Restore;
+use route::RouteCheck;
 use service::Service;
 use startup::StartupCheck;
 
@@ -62,6 +65,8 @@ struct Plan {
     needs_restart: bool,
     /// The check that tells whether the daemon has started successfully.
     started: StartupCheck,
+    /// The check that replicas can reach the daemon, if it is an agent that runs commands.
+    route: Option<RouteCheck>,
     /// Messages to print once the files are installed.
     notes: Vec<String>,
 }
@@ -71,7 +76,7 @@ pub(crate) async fn join_cluster(context: &Context, args: &JoinArgs) -> Result<(
     let layout = Layout::new(args.dir.as_deref())?;
     let (role, plan) = match credentials {
         Credentials::Bundle(bundle) => ("replica", replica::plan(&layout, &bundle, args).await?),
-        Credentials::Invite(invite) => ("host", host::plan(&layout, &invite, args).await?),
+        Credentials::Invite(invite) => ("host", host::plan(context, &layout, invite, args).await?),
     };
     let service = if layout.is_system && !args.no_start { Service::find(plan.daemon) } else { None };
     if let Some(service) = &service {
@@ -94,6 +99,12 @@ pub(crate) async fn join_cluster(context: &Context, args: &JoinArgs) -> Result<(
         }
     }
 
+    let route = match &plan.route {
+        Some(route) if service.is_some() => run_until_signal(route.check_service()).await?,
+        Some(route) if !args.no_start => run_until_signal(route.check_if_running(plan.needs_restart)).await?,
+        Some(_) | None => None,
+    };
+
     let settings = plan.settings_path.display().to_string();
     let unit = service.map(|service| service.unit);
     if context.output == Format::Table {
@@ -102,6 +113,8 @@ pub(crate) async fn join_cluster(context: &Context, args: &JoinArgs) -> Result<(
         return output::print_line(&key_value_list(rows));
     }
     let changed = !plan.files.is_empty();
-    let result = json!({"role": role, "settings": settings, "changed": changed, "service": unit, "command": command});
+    let result = json!({
+        "role": role, "settings": settings, "changed": changed, "service": unit, "command": command, "route": route
+    });
     output::print_value(context.output, &result, None)
 }

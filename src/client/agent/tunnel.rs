@@ -1,21 +1,19 @@
 //! A connection to an agent that a replica relays, presented as a byte stream.
 
-use std::io::{self, IoSlice};
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::io;
 use std::time::Duration;
 
-use prost::bytes::{Bytes, BytesMut};
+use futures_util::future::select;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use prost::bytes::Bytes;
+use remuda_transport::{ByteStream, join_chunks};
 use remuda_wire::agent::v1::LeaseProof;
 use remuda_wire::v1::relay_service_client::RelayServiceClient;
-use remuda_wire::v1::{RelayToAgentRequest, RelayToAgentResponse, ResponseHeader};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use remuda_wire::v1::{RelayToAgentRequest, ResponseHeader};
 use tokio::sync::mpsc;
-use tokio_stream::Stream as _;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::PollSender;
 use tonic::transport::Channel;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use crate::client::Client;
 use crate::error::Error;
@@ -27,18 +25,17 @@ use crate::token::with_access_token;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The timeout for one replica to open a tunnel, which includes its own timeouts for connecting to the agent.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(3_500);
-/// The maximum number of bytes in one request.
-const MAX_CHUNK_BYTES: usize = 128 << 10;
+/// How long a replica that sends a message every two seconds may be silent.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of requests that may wait to be sent, which lets encryption overlap with sending.
 const QUEUED_REQUESTS: usize = 4;
 
 /// An open `RelayToAgent` call. Dropping it closes the connection to the agent.
 pub(super) struct Tunnel {
     header: Option<ResponseHeader>,
-    requests: PollSender<RelayToAgentRequest>,
-    responses: Streaming<RelayToAgentResponse>,
-    /// The part of the last response that has not been read yet.
-    unread: Bytes,
+    pub(super) connection: Box<dyn ByteStream>,
+    /// Whether the replica ends the call if the agent stops responding.
+    pub(super) is_monitored: bool,
 }
 
 /// Asks a replica to relay a connection to the agent of the job that `proof` names.
@@ -61,11 +58,38 @@ pub(super) async fn open(client: &Client, proof: &LeaseProof) -> Result<Tunnel, 
 
 async fn open_on(channel: Channel, proof: LeaseProof) -> Result<Response<Tunnel>, Status> {
     let (sender, receiver) = mpsc::channel(QUEUED_REQUESTS);
-    sender.try_send(RelayToAgentRequest { lease: Some(proof), data: Bytes::new() }).expect("a new channel has room");
-    let request = with_access_token(ReceiverStream::new(receiver));
+    let chunks = ReceiverStream::new(receiver).map(|data| RelayToAgentRequest { lease: None, data });
+    let opening = RelayToAgentRequest { lease: Some(proof), data: Bytes::new() };
+    let request = with_access_token(stream::iter([opening]).chain(chunks));
+
     let mut responses = RelayServiceClient::new(channel).relay_to_agent(request).await?.into_inner();
     let first = responses.message().await?.ok_or_else(|| Status::unavailable("the replica ended the stream"))?;
-    Ok(Response::new(Tunnel { header: first.header, requests: PollSender::new(sender), responses, unread: first.data }))
+
+    let incoming = responses.map(|next| next.map(|it| it.data).map_err(|status| broken_tunnel_error(status.message())));
+    let connection =
+        if first.monitored { monitor(incoming.boxed(), sender) } else { join_chunks(incoming.boxed(), sender) };
+    Ok(Response::new(Tunnel { header: first.header, connection, is_monitored: first.monitored }))
+}
+
+/// Returns a connection that fails if the replica stops sending. Pings would not show that behind a balancer that
+/// responds to them itself.
+fn monitor(mut responses: BoxStream<'static, io::Result<Bytes>>, requests: mpsc::Sender<Bytes>) -> Box<dyn ByteStream> {
+    let (writer, mut written) = mpsc::channel(1);
+    let (received, reader) = mpsc::channel(1);
+
+    let send = async move {
+        while let Some(chunk) = written.recv().await
+            && requests.send(chunk).await.is_ok()
+        {}
+    };
+    let receive = async move {
+        while let Ok(Some(chunk)) = tokio::time::timeout(SILENCE_TIMEOUT, responses.next()).await
+            && (chunk.as_ref().is_ok_and(Bytes::is_empty) || received.send(chunk).await.is_ok())
+        {}
+    };
+    tokio::spawn(select(Box::pin(send), Box::pin(receive)));
+
+    join_chunks(ReceiverStream::new(reader).boxed(), writer)
 }
 
 impl HasHeader for Tunnel {
@@ -78,55 +102,4 @@ impl HasHeader for Tunnel {
 /// the agent's response to the calls in flight.
 fn broken_tunnel_error(why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionReset, format!("the connection through the replica ended: {why}"))
-}
-
-impl AsyncRead for Tunnel {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        while self.unread.is_empty() {
-            match ready!(Pin::new(&mut self.responses).poll_next(cx)) {
-                Some(Ok(response)) => self.unread = response.data,
-                Some(Err(status)) => return Poll::Ready(Err(broken_tunnel_error(status.message()))),
-                None => return Poll::Ready(Ok(())),
-            }
-        }
-        let length = self.unread.len().min(buffer.remaining());
-        buffer.put_slice(&self.unread.split_to(length));
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for Tunnel {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(cx, &[IoSlice::new(data)])
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let closed = |_| broken_tunnel_error("the stream is closed");
-        ready!(self.requests.poll_reserve(cx)).map_err(closed)?;
-        let length = slices.iter().map(|slice| slice.len()).sum::<usize>().min(MAX_CHUNK_BYTES);
-        let mut data = BytesMut::with_capacity(length);
-        for slice in slices {
-            data.extend_from_slice(&slice[..slice.len().min(length - data.len())]);
-        }
-        self.requests.send_item(RelayToAgentRequest { lease: None, data: data.freeze() }).map_err(closed)?;
-        Poll::Ready(Ok(length))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The replica's connection sends queued requests without being asked.
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.requests.close();
-        Poll::Ready(Ok(()))
-    }
 }

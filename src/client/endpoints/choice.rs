@@ -82,7 +82,8 @@ impl Endpoints {
 
     /// Opens a connection to the endpoint with this URL that no other call uses. Returns `None` if it is not in the
     /// set.
-    pub(crate) fn dedicated_connection(&self, url: &str) -> Option<Channel> {
+    #[doc(hidden)]
+    pub fn dedicated_connection(&self, url: &str) -> Option<Channel> {
         let set = self.set.lock();
         set.members.iter().find(|m| m.url == url).map(|member| member.connections.dedicated(limits::MAX_FRAME_SIZE))
     }

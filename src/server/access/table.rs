@@ -131,6 +131,8 @@ pub(super) fn rule_for_method(method: &str) -> Option<Rule> {
         | "AgentService/ReportCleaning"
         | "AgentService/StreamReports"
         | "AgentService/WatchAssignments"
+        | "CallbackService/AnswerCallback"
+        | "CallbackService/CheckAgentRoute"
         | "JobService/CheckVisit" => Rule::Agent,
         "HostService/ListHosts" => Rule::HostsOr(Viewer),
         "HostService/DrainHost" => Rule::HostsOr(Operator),

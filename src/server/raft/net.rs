@@ -11,6 +11,7 @@
 
 pub mod addresses;
 mod append_handler;
+pub(super) mod callbacks;
 pub mod caller;
 pub mod channel;
 pub mod client;

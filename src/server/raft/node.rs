@@ -120,6 +120,7 @@ pub(super) struct Inner {
     pub(super) host: std::sync::OnceLock<HostProbe>,
     /// Handles administrative calls from peers. It is set once the replica serves clients.
     pub(super) administrator: std::sync::OnceLock<Administrator>,
+    pub(super) callbacks: std::sync::OnceLock<super::net::callbacks::CallbackHandler>,
     /// Tracks the peer calls that openraft is still handling.
     pub(super) peer_calls: TaskTracker,
     /// The data directory, kept here so that it stays locked.

@@ -336,6 +336,7 @@ async fn build_node(
         slot,
         host: OnceLock::new(),
         administrator: OnceLock::new(),
+        callbacks: OnceLock::new(),
         peer_calls: TaskTracker::new(),
         folder: opened.folder,
     };
@@ -360,7 +361,8 @@ pub(super) async fn serve(listener: TcpListener, acceptor: Acceptor, service: Se
         return serve_connections(super::simulation::network::listen(), service, stopping).await;
     }
 
-    serve_connections(bounded_listener::incoming(listener, acceptor, Port::Peer), service, stopping).await;
+    let connections = bounded_listener::incoming(listener, acceptor, Port::Peer, Some(service.callback_diversion()));
+    serve_connections(connections, service, stopping).await;
 }
 
 async fn serve_connections<C: ByteStream + Connected + 'static>(

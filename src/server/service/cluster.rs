@@ -68,6 +68,7 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
         }
         let revision = replica.node.applied().borrow().revision;
         Ok(Response::new(v1::GetTimeResponse {
+            feature_level: replica.node.read(|state| state.feature_level()),
             header: Some(replica.header(revision, replica.node.may_be_outdated())),
         }))
     });

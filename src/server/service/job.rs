@@ -118,10 +118,20 @@ pub(super) async fn find_job(
     worker: &WorkerId,
     epoch: Token,
 ) -> Result<(v1::Job, Revision), Failure> {
+    find_job_with_agent(replica, worker, epoch).await.map(|(job, granted_in, _)| (job, granted_in))
+}
+
+/// Finds a job as [`find_job`] does, and also returns the agent that has its output.
+pub(super) async fn find_job_with_agent(
+    replica: &Replica,
+    worker: &WorkerId,
+    epoch: Token,
+) -> Result<(v1::Job, Revision, remuda_registry::AgentId), Failure> {
     let node = &replica.node;
     let running = node.read(|state| {
         let job = running_job_to_proto(state, (worker, epoch), node.log_time(state))?;
-        Some((job, state.worker(worker)?.lease()?.granted.revision))
+        let worker = state.worker(worker)?;
+        Some((job, worker.lease()?.granted.revision, worker.agent.clone()))
     });
     if let Some(running) = running {
         return Ok(running);
@@ -129,7 +139,7 @@ pub(super) async fn find_job(
     let ended = find_ended_job(&node.rows().await?, worker, epoch).await?;
     let (return_id, job) =
         ended.ok_or_else(|| job_not_found_error(format!("no job with epoch {epoch} was found on worker {worker}")))?;
-    Ok((node.read(|state| ended_job_to_proto(state, return_id, &job)), job.granted_in))
+    Ok((node.read(|state| ended_job_to_proto(state, return_id, &job)), job.granted_in, job.agent))
 }
 
 /// Finds the ended job whose lease on `worker` had the fencing token `epoch`. The result includes the ID of its return

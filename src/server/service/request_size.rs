@@ -67,7 +67,11 @@ impl<B> CountedRequest<B> {
     /// Wraps the body of a call to the method at `path`.
     fn new(body: B, path: &str, replica: &Arc<Replica>, caller: &Arc<Caller>) -> Self {
         // A stream outlives its first message, so its handler limits what it has in flight.
-        let is_stream = || ["/StreamCalls", "/StreamReports", "/RelayToAgent"].iter().any(|name| path.ends_with(name));
+        let is_stream = || {
+            ["/StreamCalls", "/StreamReports", "/RelayToAgent", "/AnswerCallback"]
+                .iter()
+                .any(|name| path.ends_with(name))
+        };
         let pending = (!caller.is_trusted() && !is_stream()).then(|| PendingHeader {
             replica: Arc::clone(replica),
             caller: Arc::clone(caller),

@@ -11,16 +11,27 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use futures_util::{Stream, StreamExt as _, stream};
 use remuda_transport::{Acceptor, Connection};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::descriptors::auxiliary_connection_limit;
 
 /// The delay after `accept` fails, for example because too many files are open.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long to wait for a marker before a connection is handled as an ordinary one.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The first byte of a connection that goes to the port's [`Diversion`]. It begins neither TLS nor HTTP.
+pub(crate) const DIVERSION_MARKER: u8 = 0xcb;
+
+/// A handler for connections that the port's own runtime must not serve.
+pub(crate) type Diversion = Arc<dyn Fn(DivertedConnection) + Send + Sync>;
+/// The handshake of a diverted connection, which moves it to the runtime that polls this future. The connection counts
+/// toward the port's limit only until the handshake has finished.
+pub(crate) type DivertedConnection = BoxFuture<'static, io::Result<Connection>>;
 
 /// The number of connections that each [`Port`] has closed to make room.
 static EVICTIONS: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
@@ -126,12 +137,40 @@ pub(crate) fn incoming(
     listener: TcpListener,
     acceptor: Acceptor,
     port: Port,
+    diversion: Option<Diversion>,
 ) -> impl Stream<Item = io::Result<BoundedConnection>> + Send {
     let listener = BoundedListener { listener, port, slots: Vec::new() };
     let accepted = stream::unfold(listener, |mut listener| async move { Some((listener.accept().await, listener)) });
 
     // The listener's limit includes the connections that are in their handshake.
-    accepted.map(move |(stream, slot)| handshake(acceptor.clone(), stream, slot)).buffer_unordered(usize::MAX)
+    accepted
+        .map(move |(stream, slot)| handshake_or_divert(acceptor.clone(), stream, slot, diversion.clone()))
+        .buffer_unordered(usize::MAX)
+        .filter_map(|result| std::future::ready(result.transpose()))
+}
+
+/// Performs the handshake of an ordinary connection. Returns `None` if the connection was diverted instead.
+async fn handshake_or_divert(
+    acceptor: Acceptor,
+    mut stream: TcpStream,
+    slot: Arc<Slot>,
+    diversion: Option<Diversion>,
+) -> io::Result<Option<BoundedConnection>> {
+    let mut first = [0];
+    if diversion.is_some() {
+        tokio::select! {
+            _ = tokio::time::timeout(MARKER_TIMEOUT, stream.peek(&mut first)) => {}
+            error = poll_fn(|cx| slot.poll_evicted(cx)) => return Err(error),
+        }
+    }
+    let Some(divert) = diversion.filter(|_| first == [DIVERSION_MARKER]) else {
+        return handshake(acceptor, stream, slot).await.map(Some);
+    };
+
+    stream.read_u8().await?;
+    let socket = stream.into_std()?;
+    divert(Box::pin(async move { Ok(handshake(acceptor, TcpStream::from_std(socket)?, slot).await?.connection) }));
+    Ok(None)
 }
 
 async fn handshake(acceptor: Acceptor, stream: TcpStream, slot: Arc<Slot>) -> io::Result<BoundedConnection> {

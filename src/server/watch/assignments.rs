@@ -23,6 +23,7 @@ use remuda_wire::convert::agent::worker_assignment_to_proto;
 use remuda_wire::v1;
 
 use crate::access::{self, About};
+use crate::callbacks::Subscription;
 use crate::failure::Failure;
 use crate::hub::{Inbox, Key};
 use crate::replica::Replica;
@@ -42,6 +43,7 @@ pub struct AssignmentStream {
     agent: AgentId,
     session: SessionId,
     inbox: Arc<Inbox>,
+    callbacks: Subscription,
     /// The changes that have yet to be sent. Initially these cover all of the agent's workers.
     unsent: UnsentChanges,
     /// The revision up to which all changes have been sent, on this stream or an earlier one.
@@ -77,6 +79,7 @@ impl AssignmentStream {
         let inbox = replica.hub.inbox(keys);
         let unsent = UnsentChanges { workers: workers.into(), through: replica.hub.head() };
         Ok(Self {
+            callbacks: replica.callbacks.subscribe(&agent),
             replica,
             agent,
             session,
@@ -126,6 +129,7 @@ impl AssignmentStream {
                     self.collect_changes(keys);
                     return self.build_message();
                 }
+                () = self.callbacks.filled() => self.next_message_due = Instant::now(),
                 () = self.replica.waiting_calls.pause_until(self.next_message_due) => {}
             }
         }
@@ -181,7 +185,14 @@ impl AssignmentStream {
             self.adaptive_progress.then(|| heartbeat_interval.clamp(MIN_PROGRESS_INTERVAL, MAX_PROGRESS_INTERVAL));
         self.next_message_due = Instant::now() + interval.unwrap_or(MIN_PROGRESS_INTERVAL);
         let progress_interval = interval.and_then(|interval| interval.try_into().ok());
-        Ok(v1::WatchAssignmentsResponse { header, assignments, whole, more, progress_interval })
+        Ok(v1::WatchAssignmentsResponse {
+            header,
+            assignments,
+            whole,
+            more,
+            progress_interval,
+            callbacks: self.callbacks.take(),
+        })
     }
 
     fn assignment(&self, state: &State, id: &WorkerId, now: remuda_registry::LogTime) -> Option<v1::Assignment> {

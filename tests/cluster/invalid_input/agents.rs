@@ -34,6 +34,20 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             .refused("SESSION_ENDED", &[("session", u64::MAX.into())])
             .refused("LOG_BEHIND", &[("min_revision", u64::MAX.into())])
             .any("adaptive_progress", "both values are valid"),
+        method(
+            "remuda.v1.CallbackService/AnswerCallback",
+            json!({"agent_id": AGENT, "ticket": bytes(&[1; 32]), "replica_id": 1}),
+        )
+        .bad("agent_id", invalid_agent_ids())
+        .bad("ticket", [bytes(b""), bytes(&[1; 33])])
+        .bad("replica_id", [0.into()])
+        .bad("data", [bytes(b"early")])
+        .bad("consumed", [1.into()])
+        .refused("TICKET_UNKNOWN", &other)
+        .refused("TICKET_UNKNOWN", &[("replica_id", 9.into())]),
+        method("remuda.v1.CallbackService/CheckAgentRoute", json!({"agent_id": "another-agent-1"}))
+            .bad("agent_id", invalid_agent_ids())
+            .refused("HOST_UNREACHABLE", &other),
         heartbeat(world, watch),
         report(world),
     ]

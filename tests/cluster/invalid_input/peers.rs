@@ -56,6 +56,11 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             .any("beats[].session", "one that is not known has ended")
             .any("beats[].age_ms", "an old one counts for nothing"),
         call("Status", json!({})).member_caller_cases("caller").any("lost_leader_term", "at most, it causes a probe"),
+        call("RequestCallback", json!({"agent_id": "nobody-here", "callback": {}}))
+            .member_caller_cases("caller")
+            .peer_rejects(Code::InvalidArgument, "must", &[("agent_id", "".into())])
+            .peer_rejects(Code::InvalidArgument, "no callback", &[("callback", Value::Null)])
+            .any("callback", "it is passed on to the agent"),
         administer(world),
     ]
 }

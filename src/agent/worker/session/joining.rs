@@ -3,7 +3,7 @@
 //! The agent joins once, with the token of an account that has the `join` role. From then on, its own key serves as its
 //! access token.
 
-use remuda_client::{AccessToken, Client, ClientBuilder, Error};
+use remuda_client::{AccessToken, ClientBuilder, Error};
 use remuda_wire::v1;
 
 use crate::config::AgentConfig;
@@ -16,8 +16,7 @@ pub struct Joining(ClientBuilder);
 impl Joining {
     /// Returns the join settings from the configuration, or `None` if `join_file` is not set.
     pub fn of(config: &AgentConfig) -> Option<Self> {
-        let builder = Client::builder(&config.endpoints).token_file(config.join_file.as_ref()?);
-        Some(Self(config.ca.iter().fold(builder, ClientBuilder::ca_file)))
+        Some(Self(config.client_builder().token_file(config.join_file.as_ref()?)))
     }
 
     /// Enrolls the agent in the cluster. This is idempotent.

@@ -1,40 +1,37 @@
 //! Decides which settings and credentials `remuda join` writes to make this machine a worker host, given an invite.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::net::ToSocketAddrs as _;
+use std::path::Path;
 use std::time::Duration;
 
 use remuda_agent::config::AgentConfig;
 use remuda_agent::worker::readiness_file;
-use remuda_agent::worker::state_folder::Identity;
 use remuda_client::{AccessToken, Error, Login, Outcome};
 use remuda_wire::reasons::{JOIN_SPENT, TOKEN_EXPIRED, TOKEN_UNKNOWN};
 use remuda_wire::v1::{Account, Role};
 
 use super::Plan;
 use super::files::{Layout, NewFile, SECRET_FILE_MODE, read_if_present};
+use super::host_settings::{HostSettings, token_path, without_scheme};
 use super::preset::Preset;
-use super::settings::{SettingsFile, toml_path};
+use super::route::{RouteCheck, agent_login};
+use super::settings::SettingsFile;
 use super::startup::StartupCheck;
-use crate::args::JoinArgs;
+use crate::args::{Context, JoinArgs};
 use crate::commands::account::pattern_matches;
 use crate::error::Failure;
 use crate::invite;
 
 /// The commented settings file that the package installs.
 const SETTINGS_TEMPLATE: &str = include_str!("../../../../packaging/etc/agent.toml");
-/// The port on which the agent serves clients by default.
-const DEFAULT_PORT: u16 = 7500;
-/// The port of an `--admin` address that has none.
-const DEFAULT_ADMIN_PORT: u16 = 7502;
 /// How long to try to reach the invite's cluster. On a host's first boot, the network may not be up yet.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the cluster to say whether it knows this host's agent. This is short because the cluster has
 /// just responded to another request.
 const ENROLLMENT_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Result<Plan, Failure> {
+pub(super) async fn plan(context: &Context, layout: &Layout, invite: Login, args: &JoinArgs) -> Result<Plan, Failure> {
     if args.restore.is_some() {
         return Err(Failure::usage("--restore needs a replica's bundle, but this is an invite"));
     }
@@ -46,7 +43,18 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
         || args.listen.is_some()
         || args.admin.is_some()
         || args.advertise.is_some();
-    let (settings, preset) = read_settings(layout, &settings_path, has_options)?;
+    let (settings, preset) = read_settings(layout, &settings_path, has_options || context.proxy_or(None)?.is_some())?;
+
+    let saved_proxy = settings.current().and_then(|config| config.proxy.as_deref());
+    let saved_proxy = saved_proxy.or(preset.as_ref().and_then(Preset::proxy)).filter(|url| *url != "none");
+    let invite = &invite.with_proxy(context.proxy_or(saved_proxy)?);
+    if invite.proxy() != saved_proxy && settings.edited_text().is_some() {
+        return Err(Failure::File(format!(
+            "{} was edited and has another `proxy`. Change it there, or omit --proxy and REMUDA_PROXY",
+            settings_path.display()
+        )));
+    }
+
     let state_dir = settings.current().map(|config| &config.state_dir).or(preset.as_ref().map(|it| &it.state_dir));
     let state_dir = state_dir.cloned().unwrap_or_else(|| layout.data_root.join("agent"));
     let installed_token = read_if_present(&token_path(layout))?.and_then(|text| AccessToken::parse(&text).ok());
@@ -69,13 +77,22 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
     let mut notes = Vec::new();
     let labels = remuda_daemon::labels::parse_labels("--label", &args.label).map_err(Failure::usage)?;
     let labels: BTreeMap<String, String> = labels.into_iter().collect();
+    let is_new_host = settings.current().is_none() && !state_dir.join("agent.json").exists();
     let generate = |previous: Option<&AgentConfig>| -> Result<String, Failure> {
         let known_pool = settings.current().and_then(|config| config.workers.first()).map(|worker| &worker.pool);
         let known_pool = known_pool.map(String::as_str).or(preset.as_ref().and_then(Preset::pool));
         let pool = choose_pool(args.pool.as_deref(), known_pool, account.as_ref())?;
-        Ok(generate_settings(layout, invite, args, &pool, &labels, previous))
+        let host = HostSettings { layout, invite, args, pool: &pool, labels: &labels, previous };
+        let needs_port = preset.as_ref().is_some_and(Preset::needs_port);
+        let callbacks = is_new_host || previous.is_some_and(AgentConfig::uses_callbacks);
+
+        // An edit may have changed these two settings, and releases before 0.5.0 wrote neither of them.
+        let variants = [(true, invite.proxy()), (false, invite.proxy()), (true, None), (false, None)].into_iter();
+        let mut variants = variants.map(|(callbacks, proxy)| host.to_toml(callbacks, proxy, needs_port));
+        let original = variants.find(|body| settings.edited_text().is_some() && settings.was_generated_as(body));
+        Ok(original.unwrap_or_else(|| host.to_toml(callbacks, invite.proxy(), needs_port)))
     };
-    let (config, settings_file) = match &preset {
+    let (config, mut settings_file) = match &preset {
         Some(preset) => {
             let generated = generate(None)?;
             let (config, file) = settings.plan_completion(&generated, &preset.complete(&generated, args)?)?;
@@ -85,9 +102,17 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
         }
         None => settings.plan(has_options, generate, &mut notes)?,
     };
-    if settings_file.is_some() {
+
+    if let Some(file) = &mut settings_file {
         check_can_serve(&config, agent_account.as_ref())?;
+        if config.proxy.as_ref().is_some_and(|url| url.contains('@')) {
+            file.mode = SECRET_FILE_MODE;
+        }
+        if config.uses_callbacks() && !settings.current().is_some_and(AgentConfig::uses_callbacks) {
+            notes.push("enabled callbacks: the cluster's clients can run jobs here even through a firewall".to_owned());
+        }
     }
+
     // An agent that is being refused retries less and less often, so restart it to see the effect of a fix at once.
     let needs_restart = settings_file.is_some() || readiness_file::read(&state_dir).is_some_and(|ready| ready.is_err());
     files.extend(settings_file);
@@ -97,9 +122,10 @@ pub(super) async fn plan(layout: &Layout, invite: &Login, args: &JoinArgs) -> Re
         settings_path,
         data_dir: state_dir.clone(),
         user: None,
-        addresses: std::iter::once(config.listen).chain(config.admin).collect(),
+        addresses: config.listen_address().into_iter().chain(config.admin).collect(),
         restore: None,
         needs_restart,
+        route: RouteCheck::new(invite, &config, &state_dir),
         started: StartupCheck::Serving(state_dir),
         notes,
     })
@@ -124,16 +150,10 @@ fn read_settings(
     }
 }
 
-fn token_path(layout: &Layout) -> PathBuf {
-    layout.settings_dir.join("join.token")
-}
-
 /// Returns the account that the invite's cluster has given this host's agent, or `None` if it has not joined or was
 /// removed.
 async fn find_agent_account(invite: &Login, state_dir: &Path) -> Option<Account> {
-    let identity: Identity = serde_json::from_slice(&std::fs::read(state_dir.join("agent.json")).ok()?).ok()?;
-    let token = AccessToken::of_agent(&identity.id, identity.key);
-    let login = Login::new(invite.endpoints().to_vec(), invite.ca().to_owned(), token);
+    let (_, login) = agent_login(invite, state_dir)?;
     invite::verify(&login, ENROLLMENT_QUERY_TIMEOUT).await.ok()
 }
 
@@ -165,10 +185,6 @@ fn check_can_serve(config: &AgentConfig, agent_account: Option<&Account>) -> Res
         ))),
         None => Ok(()),
     }
-}
-
-fn without_scheme(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
 }
 
 /// Returns `true` if an account's pool patterns include `pool`.
@@ -217,72 +233,6 @@ fn choose_pool(requested: Option<&str>, current: Option<&str>, account: Option<&
         }
         _ => Ok(pool.to_owned()),
     }
-}
-
-/// Returns `true` if a socket on the IPv6 wildcard address also accepts IPv4 connections on this machine.
-pub(super) fn is_dual_stack() -> bool {
-    std::fs::read_to_string("/proc/sys/net/ipv6/bindv6only").is_ok_and(|text| text.trim() == "0")
-        && UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok()
-}
-
-/// Chooses between `::` and `0.0.0.0` as the agent's listen address. Prefers `::` if that also accepts IPv4. Otherwise
-/// uses the replicas' address family, because the agent advertises the address from which it reaches them.
-fn choose_wildcard(endpoints: &[String]) -> IpAddr {
-    let has_ipv4 = |endpoint: &String| {
-        without_scheme(endpoint).to_socket_addrs().map_or(true, |mut addresses| addresses.any(|it| it.is_ipv4()))
-    };
-    if !is_dual_stack() && endpoints.iter().any(has_ipv4) {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv6Addr::UNSPECIFIED.into()
-    }
-}
-
-fn generate_settings(
-    layout: &Layout,
-    invite: &Login,
-    args: &JoinArgs,
-    pool: &str,
-    labels: &BTreeMap<String, String>,
-    previous: Option<&AgentConfig>,
-) -> String {
-    let listen = args.listen.map(|listen| listen.or_port(DEFAULT_PORT)).or(previous.map(|previous| previous.listen));
-    let listen = listen.unwrap_or_else(|| SocketAddr::new(choose_wildcard(invite.endpoints()), DEFAULT_PORT));
-
-    let advertise = args.advertise.as_deref().or(previous.and_then(|previous| previous.advertise.as_deref()));
-    let advertise = advertise.map(without_scheme).map_or_else(String::new, |address| {
-        let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        let address = if has_port { address.to_owned() } else { format!("{address}:{}", listen.port()) };
-        format!("advertise = {}\n", toml::Value::from(address))
-    });
-
-    let admin = args.admin.map(|admin| admin.or_port(DEFAULT_ADMIN_PORT)).or(previous.and_then(|it| it.admin));
-    let admin = admin.map_or_else(String::new, |admin| format!("admin = \"{admin}\"\n"));
-
-    let previous_count = previous.and_then(|previous| previous.workers.first()?.count);
-    let count = args.workers.or(previous_count).unwrap_or(1);
-    let previous_labels = previous.and_then(|previous| Some(&previous.workers.first()?.labels));
-    let labels = previous_labels.filter(|_| labels.is_empty()).unwrap_or(labels);
-    let labels =
-        if labels.is_empty() { String::new() } else { format!("labels = {}\n", toml::Value::from(labels.clone())) };
-
-    let endpoints = toml::Value::from(invite.endpoints().to_vec());
-    let ca = toml_path(&layout.ca_path());
-    let join_file = toml_path(&token_path(layout));
-    let state_dir = toml_path(&layout.data_root.join("agent"));
-    let pool = toml::Value::from(pool);
-    format!(
-        r#"endpoints = {endpoints}
-ca = {ca}
-join_file = {join_file}
-state_dir = {state_dir}
-listen = "{listen}"
-{admin}{advertise}
-[[workers]]
-pool = {pool}
-count = {count}
-{labels}"#
-    )
 }
 
 #[cfg(test)]

@@ -38,6 +38,16 @@ impl Preset {
         self.settings.get("workers")?.get(0)?.get("pool")?.as_str()
     }
 
+    /// Returns the file's `proxy` setting.
+    pub(super) fn proxy(&self) -> Option<&str> {
+        self.settings.get("proxy")?.as_str()
+    }
+
+    /// Returns `true` if the file describes the agent's port, which `remuda join` must then not close by default.
+    pub(super) fn needs_port(&self) -> bool {
+        self.settings.contains_key("advertise") || self.settings.get("callbacks") == Some(&Value::Boolean(false))
+    }
+
     /// Returns a backup copy of the original settings file, because rewriting the file drops its comments.
     pub(super) fn backup(&self) -> NewFile {
         NewFile {
@@ -59,10 +69,17 @@ impl Preset {
         }
         for (key, value) in generated {
             let is_only_a_default =
-                matches!(&*key, "state_dir" | "workers") || (key == "listen" && args.listen.is_none());
+                matches!(&*key, "state_dir" | "workers" | "callbacks") || (key == "listen" && args.listen.is_none());
             if !is_only_a_default || !settings.contains_key(&key) {
                 settings.insert(key, value);
             }
+        }
+
+        // Callbacks are only a default, which must not make a port without TLS invalid.
+        let listen = settings["listen"].as_str().and_then(|listen| listen.parse::<std::net::SocketAddr>().ok());
+        let is_insecure = settings.get("insecure") == Some(&Value::Boolean(true));
+        if listen.is_some_and(|it| is_insecure || it.ip().is_loopback()) && !self.settings.contains_key("callbacks") {
+            settings.remove("callbacks");
         }
         Ok(settings.to_string())
     }

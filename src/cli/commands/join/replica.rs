@@ -38,6 +38,10 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
              jobs here too, join a second time with an invite",
         ));
     }
+    if args.listen.is_some_and(|listen| listen.0.is_none()) {
+        return Err(Failure::usage("--listen none needs a host invite, because a replica must accept connections"));
+    }
+
     check_certificate(bundle)?;
     let mut files = Vec::from_iter(layout.plan_ca(&bundle.ca, "bundle")?);
     let settings_path = layout.settings_dir.join("server.toml");
@@ -111,6 +115,7 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
         restore,
         needs_restart,
         started,
+        route: None,
         notes,
     })
 }
@@ -173,7 +178,7 @@ fn plan_settings(
 ) -> Result<(ServerConfig, Option<NewFile>), Failure> {
     let address = bundle.address();
     let generate = |previous: Option<&ServerConfig>| {
-        let listen = args.listen.map(|listen| listen.or_port(address.port));
+        let listen = args.listen.and_then(|listen| listen.0).map(|listen| listen.or_port(address.port));
         let listen = listen.or(previous.map(|previous| previous.listen.client));
         let listen = listen.map_or_else(|| choose_listen_address(address), Ok)?;
         replica_settings::generate(layout, cluster, listen, choose_admin_address(args, listen, previous))

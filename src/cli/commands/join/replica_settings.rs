@@ -10,7 +10,7 @@ use toml::Spanned;
 
 use super::certificate::{cert_path, key_path};
 use super::files::Layout;
-use super::host::is_dual_stack;
+use super::host_settings::is_dual_stack;
 use super::settings::toml_path;
 use crate::args::JoinArgs;
 use crate::error::Failure;

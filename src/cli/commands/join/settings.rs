@@ -93,11 +93,11 @@ impl<C: Clone> SettingsFile<C> {
         generate: impl Fn(Option<&C>) -> Result<String, Failure>,
         notes: &mut Vec<String>,
     ) -> Result<(C, Option<NewFile>), Failure> {
-        if let Some((text, config)) = self.existing.as_ref().filter(|(text, _)| !is_unedited(text)) {
+        if let Some((_, config)) = self.existing.as_ref().filter(|(text, _)| !is_unedited(text)) {
             let path = self.path.display();
             // Repeating the command that generated the file is not a request for a change. That command took its
             // omitted options either from the defaults or from the file.
-            let is_original = |previous| generate(previous).map(|body| text.contains(&header_for(&body)));
+            let is_original = |previous| generate(previous).map(|body| self.was_generated_as(&body));
             if has_options && !is_original(None)? && !is_original(Some(config))? {
                 return Err(Failure::File(format!(
                     "{path} was edited, so it is not overwritten. Make the change in that file and restart the \
@@ -124,6 +124,11 @@ impl<C: Clone> SettingsFile<C> {
         // The preset may have been made private because it contains secrets.
         let mode = self.path.metadata().map_or(PUBLIC_FILE_MODE, |file| file.permissions().mode() & 0o777);
         Ok((self.validate(&text)?, NewFile { path: self.path.clone(), text, mode, owner: None }))
+    }
+
+    /// Returns `true` if `remuda join` first wrote the file with the settings `body`, whether or not it was edited.
+    pub(super) fn was_generated_as(&self, body: &str) -> bool {
+        self.existing.as_ref().is_some_and(|(text, _)| text.contains(&header_for(body)))
     }
 
     /// Returns the text of the file if someone has edited it.

@@ -22,7 +22,7 @@ fn join(replica: &Replica, cluster: &str, leader: &str) {
         leader_term: 1,
         ..header
     });
-    let time = v1::GetTimeResponse { header: header.clone() };
+    let time = v1::GetTimeResponse { header: header.clone(), ..Default::default() };
     let who_am_i = v1::WhoAmIResponse { header: header.clone(), ..Default::default() };
     let returned = v1::ReturnWorkerResponse { header: header.clone(), return_name: "r".into() };
     let bookmark = v1::WatchEventsResponse { header, bookmark: true, resume_token: "t".into(), ..Default::default() };

@@ -28,7 +28,7 @@ async fn the_first_retries_of_an_election_do_not_wait_for_the_suggested_delay() 
     let replica = Replica::start().await;
     replica.scripts.time.set(|_, call_index| {
         if call_index == 5 {
-            return Ok(v1::GetTimeResponse { header: header(1) });
+            return Ok(v1::GetTimeResponse { header: header(1), ..Default::default() });
         }
         let mut details = ErrorDetails::new();
         details.set_error_info("NO_LEADER", "remuda", [("outcome".to_owned(), "absent".to_owned())]);

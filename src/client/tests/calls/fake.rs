@@ -174,7 +174,7 @@ impl Replica {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let scripts = Arc::new(Scripts::default());
-        scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header(1) }));
+        scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header(1), ..Default::default() }));
         scripts.who_am_i.set(|_, _| Ok(v1::WhoAmIResponse { header: header(1), ..Default::default() }));
         let fake = FakeService(Arc::clone(&scripts));
         let server = tonic::transport::Server::builder()

@@ -35,7 +35,7 @@ fn lose_leader(replica: &Replica) {
 
 fn fall_behind(replica: &Replica) {
     let stale = header(1).map(|header| v1::ResponseHeader { stale: true, ..header });
-    replica.scripts.time.set(move |_, _| Ok(v1::GetTimeResponse { header: stale.clone() }));
+    replica.scripts.time.set(move |_, _| Ok(v1::GetTimeResponse { header: stale.clone(), ..Default::default() }));
 }
 
 /// Sends a waiting acquire to `first`, and returns the URL of the replica that grants it.
@@ -132,7 +132,7 @@ async fn sticky_client_returns_to_its_first_replica_once_that_is_healthy() {
     assert_ne!(in_use().await, home_url);
     assert_eq!(client.endpoints().return_home().await, None);
 
-    home.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header(1) }));
+    home.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header(1), ..Default::default() }));
     assert_ne!(in_use().await, home_url);
     assert_eq!(client.endpoints().return_home().await.as_ref(), Some(&home_url));
     assert_eq!(client.endpoints().choose(&[]).unwrap().url, home_url);

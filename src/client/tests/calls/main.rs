@@ -204,7 +204,11 @@ async fn resent_return_that_fails_may_have_been_committed() {
         });
         a.scripts.time.set(move |_, call_index| {
             let refused = || error(Code::PermissionDenied, "ROLE_MISSING", "absent");
-            if call_index == 0 || knows_time { Ok(v1::GetTimeResponse { header: header(1) }) } else { Err(refused()) }
+            if call_index == 0 || knows_time {
+                Ok(v1::GetTimeResponse { header: header(1), ..Default::default() })
+            } else {
+                Err(refused())
+            }
         });
         let client = Client::new([a.url()]).unwrap();
         let ended = client.begin_return(&key(WORKER), v1::JobOutcome::Success).await;
@@ -277,7 +281,7 @@ async fn follows_the_leader_hint_in_a_response() {
     let leader = Replica::start().await;
     let header =
         v1::ResponseHeader { leader_endpoint: leader.address.to_string(), leader_term: 3, ..header(1).unwrap() };
-    a.scripts.time.set(move |_, _| Ok(v1::GetTimeResponse { header: Some(header.clone()) }));
+    a.scripts.time.set(move |_, _| Ok(v1::GetTimeResponse { header: Some(header.clone()), ..Default::default() }));
     let client = Client::new([a.url()]).unwrap();
     client.request(v1::GetTimeRequest {}).await.unwrap();
     client.request(v1::GetTimeRequest {}).await.unwrap();

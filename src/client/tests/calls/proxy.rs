@@ -90,7 +90,10 @@ async fn discovered_leader_is_reached_with_tls_through_the_proxy() {
     let (replica, ca) = secure_replica(Protocol::Grpc).await;
     replica.scripts.time.set(|_, _| {
         let leader_endpoint = "replica.invalid:7410".to_owned();
-        Ok(v1::GetTimeResponse { header: header(1).map(|header| v1::ResponseHeader { leader_endpoint, ..header }) })
+        Ok(v1::GetTimeResponse {
+            header: header(1).map(|header| v1::ResponseHeader { leader_endpoint, ..header }),
+            ..Default::default()
+        })
     });
     let proxy = MockProxy::start(ESTABLISHED, Some(&replica)).await;
     let client = through(proxy.address, ENDPOINT).ca(ca).build().unwrap();

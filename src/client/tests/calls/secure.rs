@@ -46,7 +46,7 @@ async fn client_with_a_ca_uses_tls_for_a_discovered_leader() {
     let hint = leader.url();
     a.scripts.time.set(move |_, _| {
         let header = header(1).map(|header| v1::ResponseHeader { leader_endpoint: hint.clone(), ..header });
-        Ok(v1::GetTimeResponse { header })
+        Ok(v1::GetTimeResponse { header, ..Default::default() })
     });
     leader
         .scripts

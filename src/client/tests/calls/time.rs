@@ -28,7 +28,10 @@ async fn paused_client_refreshes_log_time_and_retries() {
         let a = Replica::start().await;
         grant_all_renewals(&a, 30);
         a.scripts.time.set(|_, before| {
-            Ok(v1::GetTimeResponse { header: header_at(if before == 0 { 1_000 } else { LOG_TIME_AFTER_PAUSE }) })
+            Ok(v1::GetTimeResponse {
+                header: header_at(if before == 0 { 1_000 } else { LOG_TIME_AFTER_PAUSE }),
+                ..Default::default()
+            })
         });
         a.scripts.return_worker.set(|request, _| {
             check_not_expired(&request.request)?;
@@ -52,9 +55,11 @@ async fn paused_client_refreshes_log_time_and_retries() {
         );
         assert_eq!(a.scripts.return_worker.seen().len(), 2);
 
-        a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(1_000) }));
+        a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(1_000), ..Default::default() }));
         let client = paused().await;
-        a.scripts.time.set(|_, _| Ok(v1::GetTimeResponse { header: header_at(LOG_TIME_AFTER_PAUSE) }));
+        a.scripts
+            .time
+            .set(|_, _| Ok(v1::GetTimeResponse { header: header_at(LOG_TIME_AFTER_PAUSE), ..Default::default() }));
         let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(waits);
         assert_eq!(client.acquire(&asked).await.expect("the write is sent again as a new request").epoch(), 9);
         assert_eq!(a.scripts.acquire.seen().len(), 2);

@@ -28,6 +28,7 @@ use crate::raft::failover::yield_to_rival;
 use crate::raft::introduction::{EarlyCallers, Introduction};
 use crate::raft::node::{Node, NodeSlot};
 use crate::raft::types::{TypeConfig, log_id};
+use crate::util::bounded_listener::Diversion;
 use crate::util::method::method;
 
 /// How long a vote request waits for a starting replica. This is the default minimum election timeout, after which the
@@ -55,6 +56,16 @@ impl Service {
     /// Returns the record of the calls that arrive before the node runs.
     pub(in crate::raft) fn early_callers(&self) -> Arc<EarlyCallers> {
         Arc::clone(&self.early_callers)
+    }
+
+    /// Returns the handler for the callbacks that other replicas forward to this one.
+    pub(in crate::raft) fn callback_diversion(&self) -> Diversion {
+        let slot = Arc::clone(&self.slot);
+        Arc::new(move |connection| {
+            if let Some(node) = &*slot.read() {
+                node.accept_forwarded_callback(connection);
+            }
+        })
     }
 
     fn node(&self) -> Result<Node, Status> {
@@ -236,6 +247,18 @@ impl PeerService for Service {
         node.inner.leader_link.peer_lost_leader(request.lost_leader_term);
         Ok(Response::new(node.own_status()))
     });
+
+    method!(
+        Service,
+        request_callback,
+        peer::RequestCallbackRequest,
+        peer::RequestCallbackResponse,
+        |service, request| {
+            let request = request.into_inner();
+            let (node, _) = service.authorize_member(request.caller.as_ref())?;
+            node.handle_callback_request(request).map(Response::new)
+        }
+    );
 
     method!(Service, administer, peer::AdministerRequest, peer::AdministerResponse, |service, request| {
         let request = request.into_inner();

@@ -7,23 +7,20 @@
 
 use std::time::{Duration, Instant};
 
-use remuda_transport::Dialer;
+use remuda_registry::AgentId;
 use remuda_wire::agent::v1::ListCommandsRequest;
 use remuda_wire::agent::v1::output_service_client::OutputServiceClient;
-use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::{reasons, v1};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-use super::{find_active_visit, find_job, visit_ended_error};
+use super::{find_active_visit, find_job_with_agent, visit_ended_error};
 use crate::access;
 use crate::failure::Failure;
 use crate::replica::Replica;
-use crate::service::relay::agent::{connect_to_any, is_routable};
+use crate::service::relay::route::{AgentRoute, is_routable};
 
-/// The timeout for connecting to the agent.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the agent's response. The agent may wait up to 5 seconds for new output.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -40,10 +37,11 @@ pub(super) async fn read_job_from_agent(
         return Err(visit_ended_error());
     }
 
-    let (job, _) = find_job(replica, &worker, visit.visitor.epoch).await?;
+    let (job, _, agent) = find_job_with_agent(replica, &worker, visit.visitor.epoch).await?;
+    let _permit = replica.relay_limits.take(None)?;
     let host = if job.host.is_empty() { "the job's host" } else { &job.host };
     let unreachable = || Failure::new(reasons::HOST_UNREACHABLE, format!("this replica cannot reach {host}"));
-    let mut agent = OutputServiceClient::new(connect(&job.execution_endpoint).await.ok_or_else(unreachable)?);
+    let mut agent = OutputServiceClient::new(connect(replica, &agent).await.map_err(|_| unreachable())?);
 
     let mut answer = v1::GetJobOutputResponse { header: Some(replica.header(shown, false)), ..Default::default() };
     let called = tokio::time::timeout(RESPONSE_TIMEOUT, async {
@@ -58,13 +56,11 @@ pub(super) async fn read_job_from_agent(
     Ok(answer)
 }
 
-/// Opens a gRPC channel to the agent at `endpoint`, or returns `None` if that fails. The address must pass
-/// `is_routable` or be a loopback address, where the agents of `remuda dev` listen.
-async fn connect(endpoint: &str) -> Option<Channel> {
-    let ExecutionEndpoint { address, certificate } = ExecutionEndpoint::parse(endpoint)?;
-    let (_, address) = connect_to_any(&address, |ip| ip.is_loopback() || is_routable(ip)).await.ok()?;
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
-    Some(remuda_transport::connect(&endpoint, certificate.map(Dialer::to_certificate).as_ref(), CONNECT_TIMEOUT))
+/// Opens a gRPC channel to `agent`. Its address may be a loopback one, where the agents of `remuda dev` listen.
+async fn connect(replica: &Replica, agent: &AgentId) -> Result<Channel, Failure> {
+    let route = AgentRoute::find(replica, agent)?;
+    let [connection] = route.open(replica, |ip| ip.is_loopback() || is_routable(ip)).await?;
+    route.secure(connection).await
 }
 
 /// Converts an error that the agent returned to a failure. Returns `None` if `status` has no known reason, as after a

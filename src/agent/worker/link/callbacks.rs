@@ -1,0 +1,130 @@
+//! Calls a replica back when it asks for a connection to this agent, so that the host needs no open port.
+//!
+//! Each request gets a TCP connection of its own. A slow reader therefore stalls only itself, and heartbeats never
+//! share a socket with a job's data.
+
+use std::collections::HashMap;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use remuda_client::{CallOptions, Client, Error, HasHeader, with_access_token};
+use remuda_transport::paced::{Frame, FrameLink};
+use remuda_transport::{Acceptor, ByteStream};
+use remuda_wire::v1::callback_service_client::CallbackServiceClient;
+use remuda_wire::v1::{AnswerCallbackRequest, CallbackRequest, ResponseHeader};
+use tokio::sync::mpsc;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use super::Link;
+
+/// The timeout for calling back. The tickets have expired by then.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a request is remembered, so that its repetitions are ignored.
+const DUPLICATE_WINDOW: Duration = Duration::from_secs(10);
+
+/// Turns requests to call back into connections for the agent's gRPC server.
+#[derive(Debug)]
+pub(super) struct Callbacks {
+    client: Client,
+    agent: String,
+    acceptor: Acceptor,
+    connections: mpsc::Sender<Box<dyn ByteStream>>,
+    /// The times at which recent requests first arrived, by their tickets.
+    seen: Mutex<HashMap<Vec<Vec<u8>>, Instant>>,
+}
+
+/// The calls that a replica has accepted for one request.
+struct OpenCalls(Vec<FrameLink>);
+
+impl HasHeader for OpenCalls {
+    fn header(&self) -> Option<&ResponseHeader> {
+        None
+    }
+}
+
+impl Link {
+    /// Makes the agent with the id `agent` call back on request. Returns the connections after their TLS handshakes.
+    pub(crate) fn enable_callbacks(&self, agent: &str, acceptor: Acceptor) -> mpsc::Receiver<Box<dyn ByteStream>> {
+        let (connections, receiver) = mpsc::channel(1);
+        let client = self.client.clone();
+        let callbacks = Callbacks { client, agent: agent.to_owned(), acceptor, connections, seen: Mutex::default() };
+        self.callbacks.get_or_init(|| Arc::new(callbacks));
+        receiver
+    }
+
+    /// Calls back in the background for each new request. Does nothing unless callbacks are enabled.
+    pub(in crate::worker) fn answer_callbacks(&self, requests: &[CallbackRequest]) {
+        let Some(callbacks) = self.callbacks.get().filter(|_| !requests.is_empty()) else { return };
+        let now = Instant::now();
+        let mut seen = callbacks.seen.lock();
+        seen.retain(|_, at| now - *at < DUPLICATE_WINDOW);
+
+        for request in requests {
+            if seen.insert(request.tickets.clone(), now).is_none() {
+                tokio::spawn(Arc::clone(callbacks).answer(request.clone()));
+            }
+        }
+    }
+}
+
+impl Callbacks {
+    async fn answer(self: Arc<Self>, request: CallbackRequest) {
+        match self.call(&request).await {
+            Ok(OpenCalls(links)) => drop(join_all(links.into_iter().map(|link| self.serve(link))).await),
+            Err(error) => tracing::warn!(replica = request.replica_id, %error, "cannot call a replica back"),
+        }
+    }
+
+    async fn call(&self, request: &CallbackRequest) -> Result<OpenCalls, Error> {
+        let endpoints = self.client.endpoints();
+        let is_issuer = |url: &String| url.split_once("://").is_some_and(|(_, it)| it == request.replica_endpoint);
+        let first = endpoints.urls().into_iter().find(is_issuer);
+        let options = CallOptions { first, attempts: 3, ..CallOptions::once(CALL_TIMEOUT) };
+
+        let called = self.client.call(&options, |attempt| {
+            let channel = endpoints.dedicated_connection(&attempt.url).unwrap_or(attempt.channel);
+            let calls = request.tickets.iter().map(|ticket| self.present(channel.clone(), request.replica_id, ticket));
+            let calls = try_join_all(calls);
+            async { Ok(Response::new(OpenCalls(calls.await?))) }
+        });
+        Ok(called.await?.answer)
+    }
+
+    /// Opens the call for one ticket, and waits until the replica has accepted it.
+    async fn present(&self, channel: Channel, replica_id: u64, ticket: &[u8]) -> Result<FrameLink, Status> {
+        let agent_id = self.agent.clone();
+        let opening = AnswerCallbackRequest { agent_id, ticket: ticket.to_vec(), replica_id, ..Default::default() };
+        let (outgoing, frames) = FrameLink::queue();
+
+        let request = with_access_token(requests(opening, frames));
+        let mut responses = CallbackServiceClient::new(channel).answer_callback(request).await?.into_inner();
+        responses.message().await?.ok_or_else(|| Status::unavailable("the replica ended the stream"))?;
+
+        let responses = responses.scan((), |(), response| ready(response.ok()));
+        let incoming = responses.map(|response| Frame { data: response.data, consumed: response.consumed });
+        Ok(FrameLink::new(incoming.boxed(), outgoing))
+    }
+
+    async fn serve(&self, link: FrameLink) {
+        match self.acceptor.handshake_over(link.into_connection()).await {
+            // This fails only while the agent is stopping.
+            Ok(connection) => drop(self.connections.send(connection).await),
+            // A replica closes the client's connection unused if the agent rejects the client's proof.
+            Err(error) => tracing::debug!(%error, "a callback ended before its TLS handshake"),
+        }
+    }
+}
+
+/// Returns the messages of a call that starts with `opening` and then carries `frames`.
+fn requests(
+    opening: AnswerCallbackRequest,
+    frames: stream::BoxStream<'static, Frame>,
+) -> impl futures_util::Stream<Item = AnswerCallbackRequest> + Send + 'static {
+    let rest = frames.map(|Frame { data, consumed }| AnswerCallbackRequest { data, consumed, ..Default::default() });
+    stream::iter([opening]).chain(rest)
+}
