@@ -25,6 +25,8 @@ from remuda.errors import TLS_FAILED, UNREACHABLE, Error, Unavailable
 RELAY_DELAY: Final = 0.2
 # The timeout in seconds for gRPC to establish a connection.
 CONNECT_TIMEOUT: Final = 3.0
+# The address that an agent without a port advertises.
+OUTBOUND_ONLY_ADDRESS: Final = "outbound.invalid:1"
 
 
 async def connect(cluster: Cluster, proof: LeaseProof, endpoint: str) -> Link:
@@ -94,6 +96,9 @@ class _Route:
             await asyncio.wait(attempts)
 
     async def _connect_directly(self, cluster: Cluster) -> Link | Error:
+        if agent_address(self._endpoint) == OUTBOUND_ONLY_ADDRESS:
+            return Unavailable(UNREACHABLE, "the agent has no port", StatusCode.UNAVAILABLE)
+
         try:
             link = await cluster.channels.agent(self._endpoint)
             await _rpc.connect(link, CONNECT_TIMEOUT)
@@ -107,9 +112,12 @@ class _Route:
                 self._port = _LocalPort()
                 cluster.channels.keep_running(asyncio.create_task(self._port.serve()))
             if self._relayed is None:
-                await self._port.offer(await Tunnel.open(cluster, proof))
+                tunnel = await Tunnel.open(cluster, proof)
+                await self._port.offer(tunnel)
                 roots = await fetch_certificate(self._port.address, self._digest)
-                self._relayed = cluster.channels.relayed(agent_address(self._endpoint), self._port.address, roots)
+                self._relayed = cluster.channels.relayed(
+                    agent_address(self._endpoint), self._port.address, roots, is_monitored=tunnel.is_monitored
+                )
             channel = self._relayed.channel
             if channel.get_state() is not ChannelConnectivity.READY:
                 await self._port.offer(await Tunnel.open(cluster, proof))

@@ -273,11 +273,19 @@ class Client:
         ca: str | os.PathLike[str] | None = None,
         token: str | bytes | None = None,
         token_file: str | os.PathLike[str] | None = None,
+        proxy: str | None = None,
         holder: str = "",
     ) -> None:
         """Create a client. See `remuda.aio.Client` for the arguments."""
         self._inner = aio.Client(
-            endpoints, cluster=cluster, fixed=fixed, ca=ca, token=token, token_file=token_file, holder=holder
+            endpoints,
+            cluster=cluster,
+            fixed=fixed,
+            ca=ca,
+            token=token,
+            token_file=token_file,
+            proxy=proxy,
+            holder=holder,
         )
 
     lease = _blocking_wrapped(Worker, aio.Client.lease)

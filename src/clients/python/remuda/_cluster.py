@@ -23,12 +23,13 @@ from remuda._backoff import Backoff
 from remuda._connections import Channels, Link, Purpose
 from remuda._endpoints import Endpoints, has_https
 from remuda._probe import CALL, FIRST_CONTACT, ProbeTiming, ReplicaChecks
+from remuda._proxy import Proxy, is_misconfiguration
 from remuda._replicas_file import SavedReplicas
 from remuda._requests import REQUEST_WINDOW, LogClock, Requests, Ticket, boot_time
 from remuda._rpc import send
 from remuda._tls import SystemTrust, Trust
 from remuda._token import Metadata, Token, is_loopback
-from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Outcome, Unavailable
+from remuda.errors import DEADLINE_PASSED, UNREACHABLE, Error, Outcome, Unavailable
 from remuda.v1.access_pb2 import WhoAmIRequest, WhoAmIResponse
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
 from remuda.v1.header_pb2 import ResponseHeader
@@ -120,7 +121,7 @@ class CallResponse(Generic[A]):
 class Cluster:
     """A client's view of its cluster: endpoints, connections, access token, request ids and log time."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         endpoints: Iterable[str],
         *,
@@ -128,6 +129,7 @@ class Cluster:
         ca: str | os.PathLike[str] | Trust | None = None,
         token: Token | None = None,
         replicas_file: Path | None = None,
+        proxy: Proxy | None = None,
     ) -> None:
         """Validate the settings. Connections are opened on first use."""
         self.token = token or Token()
@@ -136,7 +138,7 @@ class Cluster:
             ca = Trust(ca)
         trust = ca if isinstance(ca, Trust) else SystemTrust() if has_https(endpoints) else None
         self.endpoints = Endpoints(endpoints, fixed=fixed, secure=trust is not None, has_token=bool(self.token))
-        self.channels = Channels(trust)
+        self.channels = Channels(trust, proxy)
         self.requests = Requests()
         self.clock = LogClock()
         self._replica_checks = ReplicaChecks(self.endpoints)
@@ -247,7 +249,8 @@ class Cluster:
         identity = self.endpoints.identity
         replicas = self.endpoints.replicas
         for endpoint in identity.configured.union(replicas):
-            self.channels.addresses_of(endpoint).refresh()
+            if not self.channels.proxy_for(endpoint):
+                self.channels.addresses_of(endpoint).refresh()
         if self._replicas_file and replicas:
             SavedReplicas(identity.cluster, sorted(identity.configured), replicas).update(self._replicas_file)
 
@@ -284,7 +287,7 @@ class _RetriedCall(Generic[A]):
         self._is_first_round = True
         self._metadata: Metadata = ()
         self._tried: set[str] = set()
-        self._tls_failures: set[str] = set()
+        self._misconfigured: set[str] = set()
         # The last replica-specific error in this round, and the last transient error that a replica reported.
         self._replica_specific_error: Error | None = None
         self._busy_error: Error | None = None
@@ -297,9 +300,9 @@ class _RetriedCall(Generic[A]):
         while (remaining := deadline - time.monotonic()) > 0:
             endpoint = self._choose_endpoint()
             if endpoint is None:
-                # Retrying cannot fix TLS failures at every endpoint. If every replica that responded gave a
+                # Retrying cannot fix wrong TLS or proxy settings. If every replica that responded gave a
                 # replica-specific error, do not wait for the endpoints that are down, because they may stay down.
-                if self._tls_failures == self._tried or (self._replica_specific_error and not self._busy_error):
+                if self._misconfigured == self._tried or (self._replica_specific_error and not self._busy_error):
                     break
                 await asyncio.sleep(min(remaining, self._end_round()))
                 continue
@@ -384,8 +387,8 @@ class _RetriedCall(Generic[A]):
         # A replica of an earlier release is still a good choice for other calls.
         if exc.reason != "UNKNOWN_METHOD":
             self._cluster.endpoints.mark_failed(endpoint)
-        if exc.reason == TLS_FAILED:
-            self._tls_failures.add(endpoint)
+        if is_misconfiguration(exc):
+            self._misconfigured.add(endpoint)
         # Prefer to report an error from the client's own cluster, which is more useful.
         if self._last_error is None or not isinstance(exc, WrongCluster):
             self._last_error = exc
@@ -397,7 +400,7 @@ class _RetriedCall(Generic[A]):
             self._last_error = self._busy_error
         self._replica_specific_error = self._busy_error = None
         self._tried.clear()
-        self._tls_failures.clear()
+        self._misconfigured.clear()
         self._is_first_round = False
         return pause
 

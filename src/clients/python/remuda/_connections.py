@@ -26,9 +26,11 @@ import grpc
 
 from remuda import _fork
 from remuda._endpoints import address
+from remuda._proxy import Proxy
 from remuda._resolve import KnownAddresses
 from remuda._timeouts import wait_for
 from remuda._tls import SystemTrust, Trust, fetch_certificate
+from remuda._token import is_loopback
 from remuda.errors import Error, Outcome, error
 
 Purpose = Literal["leases", "waits", "watches", "others"]
@@ -72,6 +74,8 @@ RELAYED_OPTIONS: Final = {
     # An unused connection should not count against the replica's limit for long.
     "grpc.client_idle_timeout_ms": 10_000,
 }
+# Further overrides if the replica notices a dead agent itself. Pings may then wait behind a copy for minutes.
+MONITORED_OPTIONS: Final = {"grpc.keepalive_timeout_ms": 600_000, "grpc.http2.ping_timeout_ms": 600_000}
 
 # Matches the endpoint of an agent that is identified by the SHA-256 of its certificate. gRPC still insists on checking a
 # host name, so it is given the fixed name in agents' certificates.
@@ -154,6 +158,12 @@ class Link:
     peer: str
     roots: bytes | None
     is_agent: bool = False
+    proxy: Proxy | None = None
+
+    @property
+    def name(self) -> str:
+        """The peer's address and any proxy, for error messages."""
+        return f"{self.peer} (through the proxy {self.proxy.address})" if self.proxy else self.peer
 
     @property
     def channel(self) -> grpc.aio.Channel:
@@ -164,10 +174,11 @@ class Link:
 class Channels:
     """The connection pool of one client. Connections are opened on first use."""
 
-    def __init__(self, trust: Trust | SystemTrust | None = None) -> None:
+    def __init__(self, trust: Trust | SystemTrust | None = None, proxy: Proxy | None = None) -> None:
         """Create an empty pool. Without `trust`, connections to replicas do not use TLS."""
         self.is_closed = False
         self._trust = trust
+        self._proxy = proxy
         self._agent_certificates: dict[str, bytes] = {}
         self._addresses: dict[str, KnownAddresses] = {}
         # The key includes the trusted certificates, so that new connections are opened when the CA file changes.
@@ -192,10 +203,22 @@ class Channels:
             self._addresses[peer] = KnownAddresses(peer)
         return self._addresses[peer]
 
+    def proxy_for(self, endpoint: str) -> Proxy | None:
+        """Return the proxy for a replica, or None if the connection is direct.
+
+        A loopback address would mean something else to the proxy. Only such endpoints may receive an access token
+        without TLS, so a proxy never sees one.
+        """
+        return None if is_loopback(endpoint) else self._proxy
+
     def get(self, endpoint: str, purpose: Purpose = "others") -> Link:
         """Return the least busy connection to a replica for this purpose."""
         options = BULK_OPTIONS if purpose == "watches" else OPTIONS
-        return self._pooled_link(endpoint, purpose, self._trust.roots if self._trust else None, options)
+        roots = self._trust.roots if self._trust else None
+        if proxy := self.proxy_for(endpoint):
+            self._check_usable()
+            return Link(self._least_busy(endpoint, purpose, roots, options, proxy), endpoint, roots, proxy=proxy)
+        return self._pooled_link(endpoint, purpose, roots, options)
 
     async def agent(self, endpoint: str) -> Link:
         """Return a direct connection to the agent at a lease's execution endpoint."""
@@ -211,16 +234,19 @@ class Channels:
     def dedicated(self, endpoint: str) -> Link:
         """Return a new connection to a replica, which the caller must close."""
         roots = self.get(endpoint).roots
+        if proxy := self.proxy_for(endpoint):
+            return Link(_open_through(proxy, endpoint, roots, BULK_OPTIONS), endpoint, roots, proxy=proxy)
         known = self.addresses_of(endpoint)
         known.refresh()
         if known.target and known.is_lookup_failing:
             return Link(_open_connection(known.target, roots, _with_authority(BULK_OPTIONS, endpoint)), endpoint, roots)
         return Link(_open_connection(endpoint, roots, BULK_OPTIONS), endpoint, roots)
 
-    def relayed(self, peer: str, local_address: str, roots: bytes) -> Link:
+    def relayed(self, peer: str, local_address: str, roots: bytes, *, is_monitored: bool = False) -> Link:
         """Return a new connection to the agent at `peer`, which a replica relays from `local_address`."""
         self._check_usable()
-        options = (*(dict(BULK_OPTIONS) | RELAYED_OPTIONS).items(), AGENT_NAME_OPTION)
+        overrides = RELAYED_OPTIONS | (MONITORED_OPTIONS if is_monitored else {})
+        options = (*(dict(BULK_OPTIONS) | overrides).items(), AGENT_NAME_OPTION)
         connection = _open_connection(local_address, roots, options)
         self._open[local_address, "waits", roots] = [connection]
         return Link(connection, peer, roots, is_agent=True)
@@ -240,12 +266,14 @@ class Channels:
                 connection = self._least_busy(known.target, purpose, roots, options)
         return Link(connection, peer, roots, is_agent)
 
-    def _least_busy(self, target: str, purpose: Purpose, roots: bytes | None, options: Options) -> Connection:
+    def _least_busy(
+        self, target: str, purpose: Purpose, roots: bytes | None, options: Options, proxy: Proxy | None = None
+    ) -> Connection:
         connections = self._open.setdefault((target, purpose, roots), [])
         if len(connections) < MAX_CONNECTIONS and all(
             connection.calls >= CALLS_PER_CONNECTION for connection in connections
         ):
-            connections.append(_open_connection(target, roots, options))
+            connections.append(_open_through(proxy, target, roots, options))
         return min(connections, key=lambda connection: connection.calls)
 
     def _check_usable(self) -> None:
@@ -305,6 +333,14 @@ async def _drain_completions(peer: str) -> None:
 def _with_authority(options: Options, peer: str) -> Options:
     """Return options for a connection to an address of `peer`, whose certificate must still be valid for its name."""
     return (*options, ("grpc.default_authority", peer))
+
+
+def _open_through(proxy: Proxy | None, peer: str, roots: bytes | None, options: Options) -> Connection:
+    """Open a connection to `peer` through `proxy`, or a direct one if that is None."""
+    if proxy:
+        options = tuple((dict(options) | proxy.channel_options(peer)).items())
+        return _open_connection(f"dns:///{proxy.address}", roots, options)
+    return _open_connection(peer, roots, options)
 
 
 def _open_connection(peer: str, roots: bytes | None, options: Options) -> Connection:

@@ -13,9 +13,10 @@ from grpc import StatusCode
 from remuda._backoff import Backoff
 from remuda._cluster import Cluster
 from remuda._probe import CALL, STREAM
+from remuda._proxy import is_misconfiguration
 from remuda._rpc import Stream
 from remuda._timeouts import wait_for
-from remuda.errors import DEADLINE_PASSED, TLS_FAILED, UNREACHABLE, Error, Unavailable
+from remuda.errors import DEADLINE_PASSED, UNREACHABLE, Error, Unavailable
 from remuda.v1.event_pb2 import Event, WatchEventsRequest, WatchEventsResponse
 from remuda.v1.pool_pb2 import ListPoolsRequest, ListPoolsResponse
 
@@ -165,15 +166,15 @@ class Events:
         if not exc.is_passing:
             self._is_finished = True
             raise exc
-        # Fail early if the watch has never connected, and TLS has failed with no other replica left to try.
-        is_tls_mismatch = (
-            exc.reason == TLS_FAILED
+        # Fail early if the watch has never connected, and TLS or the proxy has failed with no other replica left to try.
+        is_misconfigured = (
+            is_misconfiguration(exc)
             and not self._request.resume_token
             and (not self._tried or self._tried.issuperset(self._cluster.endpoints.all))
         )
         now = time.monotonic()
         self._failing_since = self._failing_since or now
-        if is_tls_mismatch or now - self._failing_since > OUTAGE_TIMEOUT:
+        if is_misconfigured or now - self._failing_since > OUTAGE_TIMEOUT:
             self._failing_since = None
             raise exc
 

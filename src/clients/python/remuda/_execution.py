@@ -31,6 +31,8 @@ T = TypeVar("T")
 
 # The timeout in seconds for one call. The agent waits up to 10 seconds for a command to start.
 CALL_TIMEOUT = 20.0
+# The lowest speed for which a large request gets extra time, since many copies may share a narrow link.
+MIN_BYTES_PER_SECOND = 4 << 10
 # The timeout in seconds for opening the output stream.
 OPEN_TIMEOUT = 10.0
 # The seconds for which an unreachable agent is retried, which allows for a restart. The command keeps running meanwhile.
@@ -307,6 +309,7 @@ class Execution:
         on_send: Callable[[], None] | None = None,
     ) -> M:
         """Call the agent, retrying transient errors. All calls to an agent are idempotent."""
+        timeout = CALL_TIMEOUT + request.ByteSize() // MIN_BYTES_PER_SECOND
         outage, delay = Outage(AGENT_OUTAGE_TIMEOUT), MIN_RETRY_DELAY
         while True:
             endpoint = self._lease.execution_endpoint
@@ -314,7 +317,7 @@ class Execution:
                 message = f"the agent of {self._lease.worker} has no TLS, so it gets no registry login"
                 raise invalid(message)
             try:
-                response = await _rpc.send(await self._agent(), request, response_type, CALL_TIMEOUT, on_send=on_send)
+                response = await _rpc.send(await self._agent(), request, response_type, timeout, on_send=on_send)
             except Error as exc:
                 if not self._should_retry(outage, exc):
                     refusal = self._translate_error(exc)

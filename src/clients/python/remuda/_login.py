@@ -6,7 +6,7 @@ A login is used only when it is selected by name, and its token is never combine
 import json
 import re
 import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from remuda._endpoints import split
@@ -45,6 +45,7 @@ class Login:
     trust: Trust
     token: Token
     replicas_file: Path
+    proxy: str = field(default="", repr=False)
 
 
 def select_login(cluster: str | None, *, has_endpoints: bool, has_credentials: bool) -> Login | None:
@@ -79,10 +80,11 @@ def _load(name: str) -> Login:
     path = directory / f"{name}.json"
     try:
         match json.loads(path.read_bytes()):
-            case {"endpoints": [*endpoints], "ca": str(ca), "token": str(token)} if token and all(
+            case {"endpoints": [*endpoints], "ca": str(ca), "token": str(token), **rest} if token and all(
                 isinstance(endpoint, str) for endpoint in endpoints
             ):
-                return Login(name, endpoints, _SavedTrust(ca), Token(token), path.with_suffix(".replicas"))
+                proxy = str(rest.get("proxy") or "")
+                return Login(name, endpoints, _SavedTrust(ca), Token(token), path.with_suffix(".replicas"), proxy)
     except FileNotFoundError:
         saved = ", ".join(sorted(file.stem for file in directory.glob("*.json"))) or "none"
         problem = f"there is no saved login named {name} (saved logins: {saved})"

@@ -55,7 +55,7 @@ async def send(  # noqa: PLR0913
             if response_headers is not None:
                 response_headers.update(cast("Metadata", tuple(await call.initial_metadata())))
         except grpc.aio.AioRpcError as exc:
-            raise from_rpc(exc, link.peer) from None
+            raise from_rpc(exc, link.name) from None
         except asyncio.CancelledError:
             _raise_if_closed(link)
             raise
@@ -86,9 +86,9 @@ class Stream(Generic[M]):
         try:
             await wait_for(call.wait_for_connection(), timeout)
         except grpc.aio.AioRpcError as exc:
-            raise from_rpc(exc, link.peer) from None
+            raise from_rpc(exc, link.name) from None
         except asyncio.TimeoutError:
-            message = f"{link.peer} did not answer within {timeout:g} s"
+            message = f"{link.name} did not answer within {timeout:g} s"
             raise error(DEADLINE_PASSED, message, grpc.StatusCode.DEADLINE_EXCEEDED) from None
         except asyncio.CancelledError:
             call.cancel()
@@ -102,7 +102,7 @@ class Stream(Generic[M]):
         try:
             message = await self._call.read()
         except grpc.aio.AioRpcError as exc:
-            raise from_rpc(exc, self._link.peer) from None
+            raise from_rpc(exc, self._link.name) from None
         except asyncio.CancelledError:
             _raise_if_closed(self._link)
             raise
@@ -133,9 +133,11 @@ async def connect(link: Link, timeout: float) -> None:
     diagnosis = None
     # After a very short timeout, the diagnosis would take longer than the caller was willing to wait.
     if timeout >= DIAGNOSIS_TIMEOUT or link.channel.get_state() is ChannelConnectivity.TRANSIENT_FAILURE:
-        diagnosis = await diagnose_tls_failure(link.peer, link.roots, check_hostname=not link.is_agent)
+        diagnosis = await diagnose_tls_failure(
+            link.peer, link.roots, check_hostname=not link.is_agent, proxy=link.proxy
+        )
     reason, message = (TLS_FAILED, diagnosis) if diagnosis else (UNREACHABLE, "no connection")
-    raise error(reason, f"{link.peer}: {message}", grpc.StatusCode.UNAVAILABLE)
+    raise error(reason, f"{link.name}: {message}", grpc.StatusCode.UNAVAILABLE)
 
 
 async def _wait_until_connected(channel: grpc.aio.Channel) -> bool:

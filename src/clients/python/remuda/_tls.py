@@ -10,11 +10,12 @@ import hashlib
 import os
 import re
 import ssl
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from grpc import StatusCode
 
+from remuda._proxy import Proxy
 from remuda._timeouts import wait_for
 from remuda.errors import TLS_FAILED, TLS_ONLY, UNREACHABLE, error, invalid
 
@@ -113,14 +114,22 @@ async def fetch_certificate(peer: str, digest: str) -> bytes:
     return ssl.DER_cert_to_PEM_cert(presented).encode()
 
 
-async def diagnose_tls_failure(peer: str, roots: bytes | None, *, check_hostname: bool) -> str | None:
-    """Explain a failed connection if only one side uses TLS or the handshake fails. Otherwise return None."""
+async def diagnose_tls_failure(
+    peer: str, roots: bytes | None, *, check_hostname: bool, proxy: Proxy | None = None
+) -> str | None:
+    """Explain a failed connection if only one side uses TLS or the handshake fails. Otherwise return None.
+
+    Raise `Unavailable` if the proxy opens no tunnel.
+    """
     try:
         if roots:
             context = _context_trusting(roots)
             context.check_hostname = check_hostname
-            await wait_for(_peer_certificate(peer, context), DIAGNOSIS_TIMEOUT)
-        elif TLS_ONLY in await wait_for(_plain_text_response(peer), DIAGNOSIS_TIMEOUT):
+            if not proxy:
+                await wait_for(_peer_certificate(peer, context), DIAGNOSIS_TIMEOUT)
+            elif not await wait_for(_offers_http2(peer, context, proxy), DIAGNOSIS_TIMEOUT):
+                return "HTTP/2 is not available: if the proxy inspects TLS, exempt this address"
+        elif TLS_ONLY in await wait_for(_plain_text_response(peer, proxy), DIAGNOSIS_TIMEOUT):
             return f"{TLS_ONLY}: pass the cluster's CA as `ca`, or set REMUDA_CACERT"
     except ssl.SSLCertVerificationError as exc:
         return f"its certificate is not accepted: {exc.verify_message}"
@@ -149,10 +158,26 @@ async def _peer_certificate(peer: str, context: ssl.SSLContext) -> bytes:
         writer.transport.abort()
 
 
-async def _plain_text_response(peer: str) -> str:
+async def _offers_http2(peer: str, context: ssl.SSLContext, proxy: Proxy) -> bool:
+    """Perform a TLS handshake with `peer` through a proxy, and return whether it selects HTTP/2."""
+    context.set_alpn_protocols(["h2", "http/1.1"])
+    host = peer.rpartition(":")[0].strip("[]")
+    _, writer = await proxy.open_tunnel(peer)
+    try:
+        loop = asyncio.get_running_loop()
+        secured = await loop.start_tls(writer.transport, asyncio.Protocol(), context, server_hostname=host)
+        if secured is None:
+            raise ConnectionResetError
+        with closing(secured):
+            return bool(secured.get_extra_info("ssl_object").selected_alpn_protocol() == "h2")
+    finally:
+        writer.transport.abort()
+
+
+async def _plain_text_response(peer: str, proxy: Proxy | None) -> str:
     """Send an unencrypted HTTP request to `peer`, and return the start of its response."""
     host, _, port = peer.rpartition(":")
-    reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+    reader, writer = await (proxy.open_tunnel(peer) if proxy else asyncio.open_connection(host.strip("[]"), int(port)))
     try:
         writer.write(b"GET / HTTP/1.1\r\n\r\n")
         return (await reader.read(1024)).decode("ascii", "replace")

@@ -20,6 +20,8 @@ from remuda.v1.relay_pb2 import RelayToAgentRequest, RelayToAgentResponse
 # The timeouts in seconds for opening a tunnel, in total and at one replica.
 OPEN_TIMEOUT: Final = 6.0
 ATTEMPT_TIMEOUT: Final = 3.5
+# The seconds for which a replica that sends a message every two seconds may be silent.
+SILENCE_TIMEOUT: Final = 10.0
 # The maximum number of bytes in one request.
 MAX_CHUNK_BYTES: Final = 128 << 10
 
@@ -29,6 +31,7 @@ class Tunnel:
 
     def __init__(self, link: Link, cluster: Cluster) -> None:
         """Start the call without sending anything."""
+        self.is_monitored = False
         self._channel = link.channel
         method = link.channel.stream_stream(
             "/remuda.v1.RelayService/RelayToAgent",
@@ -72,7 +75,7 @@ class Tunnel:
         try:
             await _rpc.connect(link, ATTEMPT_TIMEOUT)
             tunnel = cls(link, cluster)
-            await tunnel._send_proof(proof, endpoint)
+            await tunnel._send_proof(proof, link.name)
         except BaseException:
             await link.channel.close()
             raise
@@ -88,6 +91,7 @@ class Tunnel:
             raise from_rpc(exc, endpoint) from None
         if not isinstance(first, RelayToAgentResponse):
             raise Unavailable(UNREACHABLE, f"{endpoint} ended the stream", grpc.StatusCode.UNAVAILABLE)
+        self.is_monitored = first.monitored
 
     async def join(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Copy bytes between a local connection and the agent until either side closes or fails."""
@@ -104,10 +108,14 @@ class Tunnel:
                 await self._call.write(RelayToAgentRequest(data=data))
 
     async def _receive(self, writer: asyncio.StreamWriter) -> None:
-        with suppress(OSError, grpc.aio.AioRpcError):
-            while isinstance(response := await self._call.read(), RelayToAgentResponse):
+        with suppress(OSError, grpc.aio.AioRpcError, asyncio.TimeoutError):
+            while isinstance(response := await self._read(), RelayToAgentResponse):
                 writer.write(response.data)
                 await writer.drain()
+
+    async def _read(self) -> object:
+        reading = self._call.read()
+        return await (wait_for(reading, SILENCE_TIMEOUT) if self.is_monitored else reading)
 
     async def close(self) -> None:
         """End the call, which closes the replica's connection to the agent."""

@@ -28,6 +28,7 @@ from remuda._lease import Lease
 from remuda._lease_file import resume_lease
 from remuda._login import select_login
 from remuda._process import Process
+from remuda._proxy import Proxy
 from remuda._reach import replace_unreachable_workers, return_unused
 from remuda._return_by_job import return_by_job
 from remuda._token import Token
@@ -100,6 +101,7 @@ class Client:
         ca: str | os.PathLike[str] | None = None,
         token: str | bytes | None = None,
         token_file: str | os.PathLike[str] | None = None,
+        proxy: str | None = None,
         holder: str = "",
     ) -> None:
         """Create a client.
@@ -117,17 +119,27 @@ class Client:
         `cluster` names a login saved by `remuda login`, which replaces `endpoints`, `ca` and the token. It defaults to
         REMUDA_CLUSTER unless you pass `endpoints`.
 
+        `proxy` is an HTTP proxy for replicas on other machines, as `http://[USER:PASSWORD@]HOST:PORT`, or "none". It
+        defaults to REMUDA_PROXY, or else the proxy of the saved login.
+
         `holder` is the name that is displayed with each lease. It defaults to `user@host`, as on the command line.
         """
         self._holder = holder or _default_holder()
         self._leases: WeakValueDictionary[tuple[str, int], Lease] = WeakValueDictionary()
-        if login := select_login(
-            cluster, has_endpoints=bool(endpoints), has_credentials=bool(ca or token or token_file)
-        ):
+        login = select_login(cluster, has_endpoints=bool(endpoints), has_credentials=bool(ca or token or token_file))
+        # The argument is not reassigned, because pytest prints the values of arguments in a traceback.
+        proxy_url = proxy or read_variable("REMUDA_PROXY") or (login.proxy if login else "") or "none"
+        http_proxy = Proxy.parse(proxy_url)
+        if login:
             self._cluster = Cluster(
-                login.endpoints, fixed=fixed, ca=login.trust, token=login.token, replicas_file=login.replicas_file
+                login.endpoints,
+                fixed=fixed,
+                ca=login.trust,
+                token=login.token,
+                replicas_file=login.replicas_file,
+                proxy=http_proxy,
             )
-            self._recreate = partial(type(self), cluster=login.name, fixed=fixed, holder=holder)
+            self._recreate = partial(type(self), cluster=login.name, fixed=fixed, proxy=proxy_url, holder=holder)
             return
         if not (token or token_file):
             token, token_file = read_variable("REMUDA_TOKEN"), read_variable("REMUDA_TOKEN_FILE") or None
@@ -136,9 +148,16 @@ class Client:
         value = endpoints or (from_environment if split(from_environment) else ENDPOINTS)
         ca = ca or read_variable("REMUDA_CACERT") or None
         endpoint_list = [value] if isinstance(value, str) else list(value)
-        self._cluster = Cluster(endpoint_list, fixed=fixed, ca=ca, token=Token(token, token_file))
+        self._cluster = Cluster(endpoint_list, fixed=fixed, ca=ca, token=Token(token, token_file), proxy=http_proxy)
         self._recreate = partial(
-            type(self), endpoint_list, fixed=fixed, ca=ca, token=token, token_file=token_file, holder=holder
+            type(self),
+            endpoint_list,
+            fixed=fixed,
+            ca=ca,
+            token=token,
+            token_file=token_file,
+            proxy=proxy_url,
+            holder=holder,
         )
 
     def __reduce__(self) -> tuple[Callable[[], "Client"], tuple[()]]:

@@ -1,0 +1,109 @@
+"""The HTTP proxy through which a client reaches replicas on other machines. No message or `repr` shows its credentials."""
+
+import asyncio
+import base64
+import re
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from urllib.parse import unquote_to_bytes
+
+from grpc import StatusCode
+
+from remuda.errors import TLS_FAILED, UNREACHABLE, Error, Unavailable, invalid
+
+URL = re.compile(r"http://(?:(?P<credentials>.*)@)?(?P<host>[\w.-]+|\[[0-9a-fA-F:.]+\]):(?P<port>\d{1,5})/*", re.ASCII)
+MAX_PORT = 65535
+STATUS_LINE = re.compile(rb"HTTP/1\.\d (\d{3})\s")
+ACCESS_ADVICE = "check your credentials, and that it allows CONNECT to this host and port"
+# The statuses that a retry would not change, with advice for each.
+REFUSALS = {401: ACCESS_ADVICE, 403: ACCESS_ADVICE, 407: "check the user and password in its URL"}
+# The timeout for connecting, which includes the proxy's name lookup and its own connection to the replica.
+CONNECT_TIMEOUT_MS = 3_000
+
+
+class ProxyRefused(Unavailable):
+    """The proxy does not accept the credentials or the destination."""
+
+
+def is_misconfiguration(exc: Error) -> bool:
+    """Return whether the client could not connect because of its TLS or proxy settings, so waiting does not help."""
+    return exc.reason == TLS_FAILED or isinstance(exc, ProxyRefused)
+
+
+@dataclass(frozen=True)
+class Proxy:
+    """A proxy's `host:port`, and the header line with its credentials, if it needs any."""
+
+    address: str
+    authorization: str = field(default="", repr=False)
+
+    @classmethod
+    def parse(cls, url: str) -> "Proxy | None":
+        """Parse a proxy's URL. Return None if it is empty or `none`."""
+        # pytest would print this function's arguments in a traceback.
+        __tracebackhide__ = True
+        if url in ("", "none"):
+            return None
+        parts = URL.fullmatch(url)
+        if not parts or not 0 < int(parts["port"]) <= MAX_PORT:
+            # The URL is not quoted, because any part of it could be the password.
+            raise invalid("the proxy's URL must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT")
+
+        address = f"{parts['host']}:{parts['port']}"
+        if not parts["credentials"]:
+            return cls(address)
+        user, _, password = parts["credentials"].partition(":")
+        encoded = base64.b64encode(unquote_to_bytes(f"{user}:{password}")).decode()
+        return cls(address, f"Proxy-Authorization:Basic {encoded}")
+
+    def channel_options(self, peer: str) -> dict[str, object]:
+        """Return the options with which a gRPC channel to the proxy's address tunnels to `peer`.
+
+        gRPC would derive these from `grpc.http_proxy`, but it ignores that option if `no_proxy` matches the peer or the
+        password contains an `@`.
+        """
+        options: dict[str, object] = {
+            "grpc.http_connect_server": peer,
+            "grpc.default_authority": peer,
+            "grpc.min_reconnect_backoff_ms": CONNECT_TIMEOUT_MS,
+        }
+        if self.authorization:
+            options["grpc.http_connect_headers"] = self.authorization
+        return options
+
+    async def open_tunnel(self, peer: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connect to `peer` without gRPC, to diagnose a failure. Raise `Unavailable` if the proxy opens no tunnel."""
+        host, _, port = self.address.rpartition(":")
+        try:
+            reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+        except (OSError, UnicodeError) as exc:
+            raise self._error(peer, f"cannot be reached: {exc}") from None
+
+        try:
+            lines = [f"CONNECT {peer} HTTP/1.1", f"Host: {peer}", self.authorization.replace(":", ": ")]
+            writer.write("\r\n".join(filter(None, lines)).encode() + b"\r\n\r\n")
+            await self._check_response(reader, peer)
+        except BaseException:
+            writer.transport.abort()
+            raise
+        return reader, writer
+
+    async def _check_response(self, reader: asyncio.StreamReader, peer: str) -> None:
+        try:
+            status_line = STATUS_LINE.match(await reader.readline())
+            while status_line and (await reader.readline()).strip():
+                pass
+        except (OSError, ValueError):
+            status_line = None
+        if not status_line:
+            raise self._error(peer, "sent no valid response")
+
+        status = int(status_line[1])
+        if status in REFUSALS:
+            problem = f"refused the connection ({status} {HTTPStatus(status).phrase}): {REFUSALS[status]}"
+            raise self._error(peer, problem, ProxyRefused)
+        if not HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
+            raise self._error(peer, f"did not connect to the server ({status})")
+
+    def _error(self, peer: str, problem: str, error_class: type[Unavailable] = Unavailable) -> Unavailable:
+        return error_class(UNREACHABLE, f"{peer}: the proxy {self.address} {problem}", StatusCode.UNAVAILABLE)
