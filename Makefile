@@ -2,6 +2,10 @@
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
+# A first build is quicker without incremental state and line numbers. Cargo keeps both when you run it yourself.
+export CARGO_INCREMENTAL ?= 0
+export CARGO_PROFILE_DEV_DEBUG ?= false
+
 ##@ Start here
 
 ## Start three replicas, run jobs, fail a health check and kill the leader (VERBOSE=1 for details)
@@ -100,6 +104,8 @@ test-long:
 	REMUDA_SEEDS=500 REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/results/test
 	REMUDA_SCHEDULER_JOBS=200 REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" \
 	  src/clients/python/test tests/test_own_scheduler.py
+	for route in direct passthrough terminating forwarded proxy upgrade; do \
+	  REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/relay/test --route $$route || exit; done
 	$(MAKE) --keep-going test-clusters test-runners test-cleanup test-console
 
 ## Run every cluster test, including the slow ones

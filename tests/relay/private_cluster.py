@@ -16,23 +16,28 @@ import subprocess
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import pytest
+
 import remuda
 from remuda_testbed import Machine, until
 
 BALANCER = "192.0.2.1"
+BALANCER_NAME = "balancer.test"
 LAPTOP = "192.0.2.2"
 PASSTHROUGH = f"{BALANCER}:7400"
 TERMINATING = f"{BALANCER}:7443"
 REPLICAS = {number: f"10.1.0.{number}" for number in (1, 2, 3)}
+REPLICA_ENDPOINTS = [f"{address}:7400" for address in REPLICAS.values()]
 HOST = "10.1.0.11"
 AGENT = f"{HOST}:7500"
 TIMEOUT = 90
 
 
 @contextmanager
-def private_cluster(*, raft="[raft]\nelection_min_ms = 1000\nelection_max_ms = 1400"):
+def private_cluster(cluster=None, *, raft="[raft]\nelection_min_ms = 1000\nelection_max_ms = 1400"):
     assert os.environ.get("REMUDA_TEST_IN_NAMESPACE"), "run tests/relay/test, because this changes the network"
-    with PrivateCluster() as cluster:
+    cluster = cluster or PrivateCluster()
+    with cluster:
         cluster.start(raft)
         yield cluster
         # Agents stop first, because they notify the replicas when they shut down.
@@ -43,6 +48,7 @@ class PrivateCluster(Machine):
     def __init__(self):
         super().__init__()
         self.ca = self.directory / "certs/ca.pem"
+        self.replica_executable = self.executable
         self.replicas = {}
         self.inside = []
         self.agents = []
@@ -61,7 +67,7 @@ class PrivateCluster(Machine):
         self.create_network()
         self.run("cert", "ca")
         for address in (*REPLICAS.values(), BALANCER):
-            self.run("cert", "replica", *dict.fromkeys([address, BALANCER]))
+            self.run("cert", "replica", *dict.fromkeys([address, BALANCER, BALANCER_NAME]))
         members = [f"{number}={address}:7401,7400" for number, address in REPLICAS.items()]
         for number, address in REPLICAS.items():
             (self.directory / f"replica-{number}.toml").write_text(
@@ -79,13 +85,20 @@ class PrivateCluster(Machine):
         for account, role in (("admin", "admin"), ("alice", "client"), ("bob", "client"), ("hosts", "join")):
             self.run(*socket, "account", "create", account, "--role", role, "--out", self.token(account))
         self.until_healthy()
+        self.add_first_agent()
+
+    def add_first_agent(self):
         self.add_agent("ci", workers=4)
 
-    def create_network(self):
+    def create_namespace(self):
+        """Returns the process that holds a new network namespace, and the prefix that runs a command in it."""
         holder = self.spawn("namespace", "unshare", "--net", "sleep", "infinity")
         own = Path("/proc/self/ns/net").readlink()
         until(lambda: Path(f"/proc/{holder.pid}/ns/net").readlink() != own, TIMEOUT, "the namespace")
-        self.inside = ["nsenter", f"--net=/proc/{holder.pid}/ns/net"]
+        return holder, ["nsenter", f"--net=/proc/{holder.pid}/ns/net"]
+
+    def create_network(self):
+        holder, self.inside = self.create_namespace()
         laptop = f"""link set lo up
             link add uplink type veth peer name uplink netns {holder.pid}
             address add {LAPTOP}/24 dev uplink
@@ -96,6 +109,7 @@ class PrivateCluster(Machine):
         site += "".join(f"address add {address}/32 dev lo\n" for address in (*REPLICAS.values(), HOST))
         site += "neighbour add 192.0.2.99 lladdr 02:00:00:00:00:99 dev uplink\nroute add 10.2.0.0/16 via 192.0.2.99\n"
         subprocess.run(["ip", "-batch", "-"], input=laptop, text=True, check=True)
+        self.callback(subprocess.run, ["ip", "link", "delete", "uplink"], capture_output=True, check=False)
         subprocess.run([*self.inside, "ip", "-batch", "-"], input=site, text=True, check=True)
 
     @contextmanager
@@ -108,7 +122,7 @@ class PrivateCluster(Machine):
                 cleanup.callback(subprocess.run, [*tc, "qdisc", "delete", "dev", "uplink", "root"], check=True)
             yield
 
-    def start_haproxy(self):
+    def start_haproxy(self, more=()):
         certs = self.directory / "certs"
         (certs / "balancer.pem").write_text(
             "".join((certs / f"{BALANCER}.{kind}").read_text() for kind in ("pem", "key"))
@@ -121,13 +135,14 @@ class PrivateCluster(Machine):
             *("listen passthrough", "mode tcp", f"bind {PASSTHROUGH}", *servers),
             *("listen terminating", "mode http", f"bind {TERMINATING} ssl crt {certs}/balancer.pem alpn h2"),
             *(f"{server} ssl ca-file {self.ca} alpn h2" for server in servers),
+            *more,
         ]
         (self.directory / "haproxy.cfg").write_text("\n".join(lines) + "\n")
         self.spawn_inside("haproxy", "haproxy", "-db", "-f", "haproxy.cfg")
 
     def start_replica(self, number):
         name = f"replica-{number}"
-        command = [self.executable, "server", "--config", f"{name}.toml"]
+        command = [self.replica_executable, "server", "--config", f"{name}.toml"]
         self.replicas[number] = self.spawn_inside(name, *command, stop_signal=signal.SIGKILL)
 
     def add_agent(self, pool, settings="", workers=1, executable=None):
@@ -135,18 +150,24 @@ class PrivateCluster(Machine):
         self.admin("pool", "create", pool)
         tables = "".join(f'[[workers]]\npool = "{pool}"\nname = "w-{number}"\n' for number in range(workers))
         (self.directory / f"{pool}.toml").write_text(f"""
-            endpoints = {json.dumps([f"{address}:7400" for address in REPLICAS.values()])}
+            {self.network_settings()}
             state_dir = "{self.directory}/{pool}"
             ca = "{self.ca}"
             join_file = "{self.token("hosts")}"
-            listen = "{HOST}:{7500 + len(self.agents)}"
+            drain = true
             containment = "namespaces"
             {settings}
             {tables}""")
-        agent = self.spawn_inside(pool, executable or self.executable, "agent", "--config", f"{pool}.toml")
+        agent = self.spawn_on_host(pool, executable or self.executable, "agent", "--config", f"{pool}.toml")
         self.agents.append(agent)
         until(lambda: "Available" in self.admin("worker", "list", "--pool", pool), TIMEOUT, f"a worker in {pool}")
         return agent
+
+    def network_settings(self):
+        return f'endpoints = {json.dumps(REPLICA_ENDPOINTS)}\nlisten = "{HOST}:{7500 + len(self.agents)}"'
+
+    def spawn_on_host(self, name, *command):
+        return self.spawn_inside(name, *command)
 
     def spawn_inside(self, name, *command, **options):
         return self.spawn(name, *self.inside, *command, env=self.server_environment, **options)
@@ -161,6 +182,10 @@ class PrivateCluster(Machine):
 
     def connect(self, endpoint=PASSTHROUGH, account="alice"):
         return remuda.connect(endpoint, ca=self.ca, token_file=self.token(account))
+
+    def header(self):
+        """Returns a response header, which has the cluster's term and revision."""
+        return json.loads(self.admin("cluster", "status", "-o", "json"))["header"]
 
     def until_healthy(self):
         def are_all_serving():
@@ -192,3 +217,13 @@ def transferred_bytes():
     line = next(line for line in Path("/proc/self/net/dev").read_text().splitlines() if "uplink:" in line)
     counters = line.partition(":")[2].split()
     return int(counters[0]) + int(counters[8])
+
+
+def released_executable(release):
+    releases = Path(__file__).parents[2] / ".ci/releases"
+    found = subprocess.run([releases, "find", release], capture_output=True, text=True, check=False)
+    executable = Path(found.stdout.strip()) / "remuda"
+    if not executable.is_file():
+        assert not os.environ.get("CI"), found
+        pytest.skip(f"the executables of {release} are missing")
+    return executable

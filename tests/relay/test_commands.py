@@ -9,12 +9,11 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
 import remuda
-from private_cluster import HOST, PASSTHROUGH, REPLICAS, TERMINATING, TIMEOUT, transferred_bytes
+from private_cluster import HOST, PASSTHROUGH, REPLICAS, TERMINATING, TIMEOUT, released_executable, transferred_bytes
 from remuda_testbed import until
 
 # Large enough that a copy is still running when it is interrupted, despite all the buffers on its way.
@@ -69,6 +68,7 @@ def test_laptop_has_no_direct_route(address):
         socket.create_connection(address, timeout=0.3)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("endpoint", [PASSTHROUGH, TERMINATING])
 def test_commands_work_through_one_address(cluster, tmp_path, endpoint):
     def run(*arguments):
@@ -91,22 +91,18 @@ def test_commands_work_through_one_address(cluster, tmp_path, endpoint):
                 assert worker.run(["cat", "input"], capture_output=True).stdout == b"hello\n"
 
 
+@pytest.mark.routes("dialed")
 @pytest.mark.parametrize("release", ["00c7b759", "382ab7a2", "deefe304", "bf958dff", "baf826c1"])
 def test_released_agents_need_no_change(cluster, release):
-    releases = Path(__file__).parents[2] / ".ci/releases"
-    found = subprocess.run([releases, "find", release], capture_output=True, text=True, check=False)
-    executable = Path(found.stdout.strip()) / "remuda"
-    if not executable.is_file():
-        assert not os.environ.get("CI"), found
-        pytest.skip(f"the executables of {release} are missing")
     pool = f"release-{release}"
-    agent = cluster.add_agent(pool, executable=executable)
+    agent = cluster.add_agent(pool, executable=released_executable(release))
     assert cluster.run("run", "--pool", pool, "--wait", "1m", "--", "echo", "hello") == "hello\n"
     with cluster.connect() as client, client.lease(pool, wait=TIMEOUT) as worker:
         assert worker.run(["echo", "hello"], capture_output=True).stdout == b"hello\n"
     agent.terminate()
 
 
+@pytest.mark.sample
 def test_run_and_logs_lose_no_output(cluster):
     run = cluster.command("run", "--pool", "ci", "--job", "counter", "--", "sh", "-c", COUNTER)
     first = run.stdout.readline()
@@ -190,6 +186,7 @@ def test_python_loses_no_output(cluster, tmp_path):
     assert (tmp_path / "copy").read_bytes() == PAYLOAD
 
 
+@pytest.mark.routes("dialed")
 def test_unreachable_agent_is_named_and_not_blamed(cluster, caplog):
     cluster.add_agent("firewalled", 'advertise = "10.2.0.1:7500"', workers=3)
     cluster.add_agent("plain", "insecure = true")

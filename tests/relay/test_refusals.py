@@ -40,7 +40,8 @@ class Caller:
     """One connection through the balancer, and so to one replica."""
 
     def __init__(self, cluster, account):
-        self.channel = grpc.secure_channel(PASSTHROUGH, grpc.ssl_channel_credentials(cluster.ca.read_bytes()))
+        credentials = grpc.ssl_channel_credentials(cluster.ca.read_bytes())
+        self.channel = grpc.secure_channel(PASSTHROUGH, credentials, [("grpc.use_local_subchannel_pool", 1)])
         self.metadata = [("authorization", f"Bearer {cluster.token(account).read_text().strip()}")] if account else []
 
     @contextmanager
@@ -87,7 +88,7 @@ def caller(cluster):
 
 
 @contextmanager
-def lease(cluster, pool):
+def lease(cluster, pool, *, is_returned=True):
     """Leases a worker as alice, and yields the proof of the lease."""
     path = cluster.directory / f"{uuid.uuid4()}.lease"
     cluster.run("acquire", "--pool", pool, "--wait", "1m", "--ttl", "5m", "--lease-file", path)
@@ -95,7 +96,8 @@ def lease(cluster, pool):
         saved = json.loads(path.read_text())
         yield LeaseProof(worker=saved["worker"], epoch=saved["epoch"], secret=bytes.fromhex(saved["secret"]))
     finally:
-        cluster.run("return", "--lease-file", path)
+        if is_returned:
+            cluster.run("return", "--lease-file", path)
 
 
 def changed(proof, **fields):
@@ -156,6 +158,7 @@ def test_one_job_cannot_take_every_connection(cluster, caller):
         assert alice.refusal(other) is None
 
 
+@pytest.mark.routes("dialed")
 @pytest.mark.parametrize(
     ("pool", "advertise", "why"),
     [
@@ -173,6 +176,7 @@ def test_agent_cannot_advertise_another_service(cluster, caller, pool, advertise
     assert why in refused.message
 
 
+@pytest.mark.routes("dialed")
 def test_certificate_alone_does_not_make_a_service_an_agent(cluster, caller):
     """An agent chooses the fingerprint that it advertises, so it can name that of any service."""
     agent = cluster.add_agent("mimic", f'advertise = "{LAPTOP}:7600"')

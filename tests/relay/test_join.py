@@ -1,0 +1,144 @@
+"""Hosts join from behind NAT or a proxy, and an upgrade opens none that a firewall had closed."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from office import PROXY, PROXY_URL, ROUTES, OfficeCluster
+from private_cluster import BALANCER_NAME, TIMEOUT, PrivateCluster, private_cluster, released_executable
+from remuda_testbed import until
+from test_commands import COUNTER, check_counter_output, remaining_output, stop_counter
+
+
+class Host:
+    """An office host with a pool of its own."""
+
+    def __init__(self, cluster, pool):
+        self.cluster = cluster
+        self.pool = pool
+        self.settings = cluster.directory / pool / "agent.toml"
+        cluster.admin("pool", "create", pool)
+        options = ["--role", "join", "--invite", "--advertise", ROUTES[cluster.route][0]]
+        self.invite = cluster.file(f"{pool}.invite", cluster.admin("account", "create", pool, *options))
+
+    def try_join(self, *options, executable=None):
+        arguments = ["join", self.invite, "--dir", self.pool, "--pool", self.pool, "-o", "json", *options]
+        return self.cluster.in_office(*arguments, executable=executable)
+
+    def join(self, *options, executable=None):
+        result = self.try_join(*options, executable=executable)
+        assert result.returncode == 0, result
+        return json.loads(result.stdout) | {"notes": result.stderr}
+
+    def start(self, expected="session opened"):
+        name = f"{self.pool}-{len(self.cluster.agents)}"
+        agent = self.cluster.spawn_on_host(name, self.cluster.executable, "agent", "--config", self.settings)
+        self.cluster.agents.append(agent)
+        return agent.says(expected)
+
+    def runs_jobs(self):
+        return self.cluster.try_run("run", "--pool", self.pool, "--wait", "1m", "--", "echo", "hi").stdout == "hi\n"
+
+
+@pytest.mark.sample
+@pytest.mark.routes("passthrough")
+@pytest.mark.parametrize(("pool", "listen"), [("open", "0.0.0.0:7600"), ("closed", "none")])
+def test_new_host_is_reached_by_callback(cluster, pool, listen):
+    host = Host(cluster, pool)
+    assert "enabled callbacks" in host.join("--listen", listen)["notes"]
+    agent = host.start()
+
+    repeated = host.join()
+    assert (repeated["changed"], repeated["route"]) == (False, "callback"), repeated
+    assert host.runs_jobs()
+    agent.stop()
+
+
+@pytest.mark.routes("passthrough")
+def test_existing_host_stays_closed_until_its_settings_ask(cluster):
+    host = Host(cluster, "existing")
+    options = ["--listen", "0.0.0.0:7601"]
+    host.join(*options, executable=released_executable("baf826c1"))
+    agent = host.start()
+
+    repeated = host.join(*options)
+    assert (repeated["changed"], repeated["route"]) == (False, None)
+    assert "set `callbacks = true`" in repeated["notes"]
+    assert not host.runs_jobs()
+
+    agent.stop()
+    host.settings.write_text(host.settings.read_text().replace("listen =", "callbacks = true\nlisten ="))
+    agent = host.start()
+    assert host.join(*options)["route"] == "callback"
+    assert host.runs_jobs()
+    agent.stop()
+
+
+@pytest.mark.routes("proxy")
+def test_host_joins_through_a_proxy(cluster):
+    host = Host(cluster, "proxied")
+    refused = host.try_join("--proxy", f"http://office:mistyped@{PROXY}")
+    assert refused.returncode != 0
+    assert f"the proxy {PROXY}" in refused.stderr
+    assert "mistyped" not in refused.stderr
+
+    host.join("--proxy", PROXY_URL)
+    assert host.settings.stat().st_mode & 0o077 == 0
+    agent = host.start()
+    assert host.join()["route"] == "callback"
+    assert host.runs_jobs()
+    agent.stop()
+    assert "s3cret" not in agent.log.read_text()
+
+
+@pytest.mark.routes("proxy")
+def test_clients_work_through_a_proxy(cluster):
+    environment = cluster.environment | {"REMUDA_ENDPOINTS": f"{BALANCER_NAME}:7400", "REMUDA_PROXY": PROXY_URL}
+    script = """import remuda
+with remuda.connect() as client, client.lease("ci", wait=60) as worker:
+    worker.run(["echo", "hi"], check=True)"""
+
+    for command in ([cluster.executable, "run", "--pool", "ci", "--", "echo", "hi"], [sys.executable, "-c", script]):
+        assert subprocess.check_output([*cluster.office, *command], env=environment, timeout=TIMEOUT) == b"hi\n"
+
+
+class ReleasedCluster(OfficeCluster):
+    """A cluster of release 0.4.0, whose first agent is on the replicas' own network."""
+
+    network_settings = PrivateCluster.network_settings
+
+    def __init__(self):
+        super().__init__("passthrough")
+        self.replica_executable = released_executable("baf826c1")
+
+    def add_first_agent(self):
+        self.add_agent("ci", executable=self.replica_executable)
+
+    def spawn_on_host(self, name, *command):
+        return self.spawn_inside(name, *command) if name == "ci" else super().spawn_on_host(name, *command)
+
+
+@pytest.mark.routes("upgrade")
+def test_host_without_a_port_waits_for_the_upgrade_and_a_job_survives_it():
+    with private_cluster(ReleasedCluster()) as cluster:
+        run = cluster.command("run", "--pool", "ci", "--job", "counter", "--", "sh", "-c", COUNTER)
+        first = run.stdout.readline()
+        host = Host(cluster, "office")
+        host.join("--listen", "none")
+        agent = host.start("needs feature level 7")
+
+        cluster.replica_executable = cluster.executable
+        for replica in list(cluster.replicas.values()):
+            replica.stop()
+            cluster.restart_killed_replicas()
+        assert "session opened" not in agent.log.read_text()
+
+        finish = ["--token-file", cluster.token("admin"), "cluster", "finish-upgrade"]
+        until(lambda: cluster.try_run(*finish).returncode == 0, TIMEOUT, "the upgrade")
+        stop_counter(cluster, "counter")
+        with run:
+            check_counter_output((first + remaining_output(run)).splitlines())
+        agent.says("session opened")
+        assert host.runs_jobs()
