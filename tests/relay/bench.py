@@ -1,6 +1,5 @@
 """Compares relayed and direct copies of 1 GB, and reports their effect on the replicas. Run it with `make bench-relay`."""
 
-import json
 import os
 import re
 import statistics
@@ -20,8 +19,12 @@ def resident_megabytes(cluster):
     return [int(re.search(r"VmRSS:\s+(\d+)", status)[1]) / 1000 for status in statuses]
 
 
-def term(cluster):
-    return json.loads(cluster.admin("cluster", "status", "-o", "json"))["header"]["term"]
+def start_job(cluster, pool):
+    job = cluster.command(
+        "run", "--pool", pool, "--job", pool, "--ttl", "3s", "--", "sh", "-c", "echo; exec sleep 3600"
+    )
+    job.stdout.readline()
+    return job
 
 
 def timed_copy(cluster, prefix, *paths):
@@ -51,26 +54,24 @@ def main():
     with private_cluster(raft="") as cluster:
         with (cluster.directory / "payload").open("wb") as payload:
             payload.writelines(os.urandom(SIZE // 1000) for _ in range(1000))
-        job = cluster.command(
-            "run", "--pool", "ci", "--job", "bench", "--ttl", "3s", "--", "sh", "-c", "echo; exec sleep 3600"
-        )
-        job.stdout.readline()
-        first_term = term(cluster)
+        cluster.add_agent("office", "callbacks = true")
+        jobs = [start_job(cluster, pool) for pool in ("ci", "office")]
+        first_term = cluster.header()["term"]
         direct = [*cluster.inside, "env", f"REMUDA_ENDPOINTS={REPLICAS[1]}:7400"]
         results = {}
         for _ in range(ROUNDS):
-            for route, prefix in (("direct", direct), ("relayed", [])):
-                for direction, paths in (("upload", ("payload", "bench:")), ("download", ("bench:payload", "copy"))):
+            for route, prefix, job in (("direct", direct, "ci"), ("relayed", [], "ci"), ("callback", [], "office")):
+                for direction, paths in (("upload", ("payload", f"{job}:")), ("download", (f"{job}:payload", "copy"))):
                     os.sync()
                     results.setdefault((direction, route), []).append(timed_copy(cluster, prefix, *paths))
                 (cluster.directory / "copy").unlink()
-                cluster.run("exec", "bench", "--", "rm", "payload")
+                cluster.run("exec", job, "--", "rm", "payload")
         for (direction, route), rounds in sorted(results.items()):
             speeds, growths = zip(*rounds, strict=True)
             speed = f"{statistics.median(speeds):.0f} MB/s ({min(speeds):.0f} to {max(speeds):.0f})"
             print(f"{route} {direction}: {speed}; a replica's memory grew by at most {max(growths):.1f} MB")
-        print(f"elections: {'none' if term(cluster) == first_term else 'at least one'}")
-        print(f"a lease with a TTL of 3 s: {'held' if job.poll() is None else 'lost'}")
+        print(f"elections: {'none' if cluster.header()['term'] == first_term else 'at least one'}")
+        print(f"leases with a TTL of 3 s: {'held' if all(job.poll() is None for job in jobs) else 'lost'}")
 
 
 if __name__ == "__main__":
