@@ -421,7 +421,13 @@ impl AgentConfig {
         let settings = SCHEMA.read(sources)?;
         let mut config: AgentConfig = settings.build()?;
         config.endpoints = config.endpoints.iter().map(|endpoint| endpoint_to_url(endpoint)).collect();
-        settings.judge(config.rule_violations())?;
+
+        let mut violations = config.rule_violations();
+        if sources.file.as_ref().is_some_and(|path| config.exposes_proxy_password(path)) {
+            let problem = "has a password that jobs could read: run `chmod 600` on this file";
+            violations.push(("proxy".to_owned(), problem.to_owned()));
+        }
+        settings.judge(violations)?;
         Ok(config)
     }
 

@@ -14,7 +14,7 @@
 //! responds, it keeps the first worker, because the network is then more likely at fault than the agents.
 
 use std::pin::pin;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
 use remuda_wire::v1::{self, JobOutcome};
@@ -40,6 +40,8 @@ mod limits {
     /// the network is at fault. Without a limit the search would cycle through the pool forever, since returned workers
     /// soon become free again.
     pub(super) const MAX_WORKER_REPLACEMENTS: u32 = 5;
+    /// How long to insist on a worker of another host. A slow agent can respond in that time.
+    pub(super) const OTHER_HOST_WAIT: Duration = Duration::from_secs(10);
     /// The timeout for returning an unused worker. After it, the lease is left to expire.
     pub(super) const RETURN_TIMEOUT: Duration = Duration::from_secs(5);
     /// How long after a grant the client starts renewing the lease in the background. It must be well below the
@@ -66,13 +68,15 @@ impl Client {
         mut given_up: impl FnMut(&WorkerId),
     ) -> Result<Lease, Error> {
         let until = deadline_after(acquire.wait);
-        let mut unused = UnusedLease::new(self, self.acquire_for_commands(acquire).await?, JobOutcome::Failure);
+        let mut unused =
+            UnusedLease::new(self, self.require_commands(self.acquire_one(acquire).await?).await?, JobOutcome::Failure);
         let mut replacements = 0;
 
         loop {
             let execution = self.execution(unused.lease.key())?;
             let mut answer = pin!(execution.status());
-            let mut other = Box::pin(self.acquire_replacement(acquire, until));
+            let endpoint = unused.lease.key().execution_endpoint.clone();
+            let mut other = Box::pin(self.acquire_replacement(acquire, until, &endpoint));
             let mut none_free = replacements >= limits::MAX_WORKER_REPLACEMENTS;
 
             let next = loop {
@@ -123,16 +127,46 @@ impl Client {
         ));
     }
 
-    async fn acquire_replacement(&self, acquire: &Acquire, until: Instant) -> Result<Lease, Error> {
+    async fn acquire_replacement(&self, acquire: &Acquire, until: Instant, endpoint: &str) -> Result<Lease, Error> {
         tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT).await;
-        let wait = until.saturating_duration_since(Instant::now());
-        self.acquire_for_commands(&acquire.clone().wait(wait)).await
+        self.require_commands(self.acquire_elsewhere(acquire, until, endpoint, limits::OTHER_HOST_WAIT).await?).await
     }
 
-    /// Leases a worker on which to run commands. If the worker's agent runs no commands, gives the worker back and
+    /// Leases a replacement for a worker of the agent at `endpoint`. Another worker of that agent would be as slow,
+    /// so it is accepted only if no other host has had one for `host_wait`.
+    async fn acquire_elsewhere(
+        &self,
+        acquire: &Acquire,
+        until: Instant,
+        endpoint: &str,
+        host_wait: Duration,
+    ) -> Result<(Lease, v1::Lease), Error> {
+        let waiting_until = |end: Instant| acquire.clone().wait(end.saturating_duration_since(Instant::now()));
+        let (lease, granted) = self.acquire_one(&waiting_until(until)).await?;
+        let is_remote = ExecutionEndpoint::parse(endpoint).is_some_and(|agent| !is_loopback(&agent.address));
+        let is_same_agent = is_remote && granted.execution_endpoint == endpoint;
+        let Some(host) = granted.worker_labels.get("host").filter(|_| is_same_agent) else {
+            return Ok((lease, granted));
+        };
+        UnusedLease::new(self, lease, JobOutcome::Success).return_worker().await;
+
+        let retry_at = Instant::now() + host_wait;
+        let separator = if acquire.selector.trim().is_empty() { "" } else { "," };
+        let elsewhere =
+            waiting_until(retry_at.min(until)).selector(format!("{}{separator}host!={host}", acquire.selector));
+        match self.acquire_one(&elsewhere).await {
+            Err(_) if !host_wait.is_zero() => {
+                // Several agents may share the host's name.
+                tokio::time::sleep_until(retry_at.into()).await;
+                self.acquire_one(&waiting_until(until)).await
+            }
+            result => result,
+        }
+    }
+
+    /// Accepts a worker on which to run commands. If the worker's agent runs no commands, gives the worker back and
     /// fails with `COMMANDS_DISABLED`.
-    async fn acquire_for_commands(&self, acquire: &Acquire) -> Result<Lease, Error> {
-        let (lease, granted) = self.acquire_one(acquire).await?;
+    async fn require_commands(&self, (lease, granted): (Lease, v1::Lease)) -> Result<Lease, Error> {
         if granted.commands_disabled {
             let error = Error::commands_disabled(lease.worker());
             UnusedLease::new(self, lease, JobOutcome::Success).return_worker().await;
@@ -239,16 +273,20 @@ impl Client {
                 // Any response, even an error, shows that the agent is reachable.
                 Ok(_) | Err(_) => AgentReachability::Reachable,
             },
-            other = self.acquire_reachable_replacement(acquire, until) => other,
+            other = self.acquire_reachable_replacement(acquire, until, &lease.key().execution_endpoint) => other,
         }
     }
 
-    async fn acquire_reachable_replacement(&self, acquire: &Acquire, until: Instant) -> AgentReachability {
+    async fn acquire_reachable_replacement(
+        &self,
+        acquire: &Acquire,
+        until: Instant,
+        endpoint: &str,
+    ) -> AgentReachability {
         tokio::time::sleep(limits::BACKGROUND_RENEWAL_START_DELAY).await;
         self.renew_in_background();
         tokio::time::sleep(limits::AGENT_RESPONSE_TIMEOUT - limits::BACKGROUND_RENEWAL_START_DELAY).await;
-        let wait = until.saturating_duration_since(Instant::now());
-        let Ok((lease, granted)) = self.acquire_one(&acquire.clone().wait(wait)).await else {
+        let Ok((lease, granted)) = self.acquire_elsewhere(acquire, until, endpoint, Duration::ZERO).await else {
             return AgentReachability::Unreachable;
         };
         self.renew_in_background();

@@ -158,6 +158,7 @@ class PrivateCluster(Machine):
             containment = "namespaces"
             {settings}
             {tables}""")
+        (self.directory / f"{pool}.toml").chmod(0o600)
         agent = self.spawn_on_host(pool, executable or self.executable, "agent", "--config", f"{pool}.toml")
         self.agents.append(agent)
         until(lambda: "Available" in self.admin("worker", "list", "--pool", pool), TIMEOUT, f"a worker in {pool}")

@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -245,3 +246,58 @@ def test_removing_an_agent_closes_its_callbacks(cluster):
         # An open callback has a keepalive message every two seconds.
         assert sum(not response.data for response in responses) <= 5
     agent.terminate()
+
+
+@contextmanager
+def no_new_connections(cluster):
+    """Lets the office keep its connections, and drops its attempts to open others."""
+    chain = "nft 'add chain ip blocked transit { type filter hook forward priority filter; }'"
+    shell(cluster.router, f"nft add table ip blocked; {chain}; nft add rule ip blocked transit ct state new drop")
+    try:
+        yield
+    finally:
+        shell(cluster.router, "nft delete table ip blocked")
+
+
+@pytest.mark.routes("direct")
+def test_jobs_leave_a_host_that_cannot_call_back(cluster):
+    stuck = cluster.add_agent("mixed", workers=12)
+    settings = (cluster.directory / "mixed.toml").read_text().partition("[[workers]]")[0].replace('/mixed"', '/spare"')
+    cluster.file("spare.toml", settings + '[[workers]]\npool = "mixed"\ncount = 2\nlabels = { host = "spare" }')
+
+    def wait_for_workers(count):
+        until(lambda: cluster.admin("worker", "list", "--pool", "mixed").count("Available") == count, TIMEOUT)
+
+    wait_for_workers(12)
+    spare = cluster.spawn_inside("spare", cluster.executable, "agent", "--config", "spare.toml")
+    wait_for_workers(14)
+
+    with no_new_connections(cluster):
+        result = cluster.try_run("run", "--pool", "mixed", "--", "true")
+        assert (result.returncode, result.stderr.count("does not answer")) == (0, 1), result
+        with cluster.connect() as client, client.lease("mixed") as worker:
+            worker.run(["true"], check=True)
+    cluster.stop([stuck, spare])
+
+
+@pytest.mark.routes("direct")
+def test_job_starts_over_a_congested_link(cluster):
+    # A constant stream keeps the router's queue at 0.7 seconds, without ever causing a loss.
+    flood = """import socket, subprocess, json, time
+link = socket.socket(type=socket.SOCK_DGRAM)
+link.setsockopt(socket.SOL_SOCKET, 32, 8 << 20)  # SO_SNDBUFFORCE
+for _ in range(3000):
+    queue = json.loads(subprocess.check_output("tc -json -stats qdisc show dev wan".split()))[0]
+    for _ in range((850_000 - queue["backlog"]) // 1_400):
+        link.sendto(bytes(1_358), ("198.51.100.1", 9))
+    time.sleep(0.02)"""
+    agent = cluster.add_agent("congested", workers=8)
+
+    with cluster.narrow_office_link():
+        other_traffic = cluster.spawn("flood", *cluster.router, sys.executable, "-c", flood)
+        until(lambda: json.loads(shell(cluster.router, "tc -j -s qdisc show dev wan"))[0]["backlog"] > 700_000)
+        result = cluster.try_run("run", "--pool", "congested", "--", "echo", "hi")
+        other_traffic.kill()
+
+    assert (result.stdout, "does not answer" in result.stderr) == ("hi\n", False), result
+    agent.stop()

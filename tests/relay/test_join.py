@@ -92,6 +92,22 @@ def test_host_joins_through_a_proxy(cluster):
     agent.stop()
     assert "s3cret" not in agent.log.read_text()
 
+    host.settings.chmod(0o644)
+    exposed = cluster.in_office("agent", "--config", host.settings, "--check")
+    assert (exposed.returncode, "chmod 600" in exposed.stderr, "s3cret" in exposed.stderr) == (2, True, False)
+
+
+@pytest.mark.routes("passthrough")
+def test_host_with_a_port_works_behind_a_proxy_on_loopback(cluster):
+    cluster.file("local-proxy.conf", "Listen 127.0.0.1\nPort 3128\nMaxClients 20\n")
+    proxy = cluster.spawn_on_host("local-proxy", "tinyproxy", "-d", "-c", "local-proxy.conf")
+    host = Host(cluster, "local")
+    host.join("--listen", "0.0.0.0:7602", "--proxy", "http://127.0.0.1:3128")
+    agent = host.start()
+
+    assert host.runs_jobs()
+    cluster.stop([agent, proxy])
+
 
 @pytest.mark.routes("proxy")
 def test_clients_work_through_a_proxy(cluster):

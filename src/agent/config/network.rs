@@ -1,6 +1,8 @@
 //! Interprets the settings that decide how the agent reaches the replicas, and how clients reach the agent.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 
 use remuda_client::{Client, ClientBuilder};
 use remuda_daemon::address::with_bracket_hint;
@@ -52,8 +54,25 @@ impl AgentConfig {
 
     /// Returns the addresses to which the agent connects: that of its proxy, or else those of the replicas.
     pub(crate) fn first_hops(&self) -> Vec<String> {
-        let proxy = self.proxy.clone().and_then(|url| ProxyUrl::from(url).parse().ok()?);
-        proxy.map_or_else(|| self.endpoints.clone(), |proxy| vec![proxy.to_string()])
+        self.proxy_address().map_or_else(|| self.endpoints.clone(), |address| vec![address])
+    }
+
+    /// Returns `true` if the agent has no address to advertise, because its route leads to a proxy on this host.
+    pub(crate) fn is_behind_local_proxy(&self) -> bool {
+        let derives_address = self.listen.ip().is_unspecified() && self.advertise.is_none();
+        let is_local = |address: &String| remuda_client::transport_is_private(&format!("http://{address}"));
+        derives_address && self.proxy_address().as_ref().is_some_and(is_local)
+    }
+
+    fn proxy_address(&self) -> Option<String> {
+        ProxyUrl::from(self.proxy.clone()?).parse().ok()?.map(|proxy| proxy.to_string())
+    }
+
+    /// Returns `true` if the settings file at `path` has the proxy's password, and every user can read it.
+    pub(super) fn exposes_proxy_password(&self, path: &Path) -> bool {
+        let Some(url) = self.proxy.as_ref().filter(|url| url.contains('@')) else { return false };
+        let is_public = path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o004 != 0);
+        is_public && remuda_daemon::files::read(path).is_ok_and(|text| text.contains(url))
     }
 
     /// Returns the key and the problem if `callbacks`, `listen` and `advertise` contradict each other.

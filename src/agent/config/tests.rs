@@ -219,3 +219,24 @@ workers = [{ pool = "ci", name = "w-1", labels = { os = "linux" }, annotations =
     let config = parse(text).unwrap();
     assert_eq!((config.uids_from, config.workers[0].annotations["rack"].as_str()), (Some(100_000), "r1"));
 }
+
+#[test]
+fn callbacks_are_off_by_default_and_need_consistent_settings() {
+    let uses_callbacks = |flags: &[(&str, &str)]| load(VALID_CONFIG, &[], flags).unwrap().uses_callbacks();
+    let none = ("listen", "none");
+    let far = ("listen", "10.0.0.1:7500");
+    let on = ("callbacks", "true");
+    assert!(!uses_callbacks(&[far, ("ca", "ca.pem")]));
+    assert!(uses_callbacks(&[far, ("ca", "ca.pem"), on]));
+    assert!(uses_callbacks(&[none]));
+    assert!(!uses_callbacks(&[none, ("commands", "false")]));
+
+    for flags in
+        [&[on][..], &[far, on, ("insecure", "true")], &[none, ("callbacks", "false")], &[none, ("advertise", "h:1")]]
+    {
+        assert!(violations(load(VALID_CONFIG, &[], flags))[0].contains("listen = \"none\""), "{flags:?}");
+    }
+
+    let portless = load(VALID_CONFIG, &[], &[none]).unwrap();
+    assert_eq!(parse(&toml::to_string(&portless).unwrap()).unwrap(), portless);
+}

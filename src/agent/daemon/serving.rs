@@ -49,7 +49,9 @@ pub(super) async fn accept_connections(
     if let Some(listen) = config.listen_address() {
         let listener = TcpListener::bind(listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {listen} (setting `listen`)"))?;
-        address = config.execution_address(listener.local_addr()?);
+        if !(config.uses_callbacks() && config.is_behind_local_proxy()) {
+            address = config.execution_address(listener.local_addr()?);
+        }
         let accepted = remuda_transport::incoming(listener, acceptor);
         sources.push(accepted.map_ok(|connection| Box::new(connection) as Box<dyn ByteStream>).boxed());
     }

@@ -282,8 +282,8 @@ impl SessionManager {
                 Ok(CALLBACKS_LEVEL..) => return,
                 Ok(_) => {
                     self.report_failure(format!(
-                        "`listen = \"none\"` needs feature level {CALLBACKS_LEVEL}: finish upgrading the cluster, or \
-                         give this agent a port"
+                        "an agent without an address needs feature level {CALLBACKS_LEVEL}: finish upgrading the \
+                         cluster, or set `listen` to an address that clients can reach"
                     ));
                     tokio::time::sleep(backoff.pause()).await;
                 }

@@ -34,7 +34,7 @@ pub(crate) async fn run_command(context: &Context, command: Command) -> ExitCode
     let done = match command {
         Command::Dev(args) => return commands::dev::run_dev_command(args).await,
         Command::Server(args) => run_server(args).await,
-        Command::Agent(args) => run_agent(args).await,
+        Command::Agent(args) => run_agent(context, args).await,
         Command::Join(args) => commands::join::join_cluster(context, &args).await,
         Command::Backup(command) => commands::backup::run_backup_command(context, command).await,
         Command::Recover(args) => commands::recover::recover_cluster(context, args).await,
@@ -74,12 +74,15 @@ pub(crate) fn load_replica_settings(args: &ReplicaSettingsArgs) -> Result<Server
     ServerConfig::load(&sources).map_err(|e| Failure::usage(e.to_string()))
 }
 
-async fn run_agent(args: AgentArgs) -> Result<(), Failure> {
+async fn run_agent(context: &Context, args: AgentArgs) -> Result<(), Failure> {
     let mut flags = parse_set_flags(&args.set)?;
     let switches = [(args.insecure, "insecure"), (args.drain, "drain"), (args.exit_with_parent, "exit_with_parent")];
     flags.extend(switches.iter().filter(|(on, _)| *on).map(|(_, key)| ((*key).to_owned(), "true".to_owned())));
     let config = remuda_agent::config::AgentConfig::load(&Sources::of_process(args.config.as_deref(), flags))
         .map_err(|e| Failure::usage(e.to_string()))?;
+    if config.proxy.is_none() && context.proxy_or(None).is_ok_and(|proxy| proxy.is_some()) {
+        tracing::warn!("an agent ignores --proxy and REMUDA_PROXY: use its setting `proxy` instead");
+    }
     if args.check {
         return report_check(remuda_agent::check(&config));
     }

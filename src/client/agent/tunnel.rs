@@ -20,11 +20,11 @@ use crate::error::Error;
 use crate::retry::{CallOptions, HasHeader};
 use crate::token::with_access_token;
 
-/// The timeout for opening a tunnel, which is enough to move on from one unresponsive replica. It is shorter than the
-/// timeouts of calls to agents, so that they fail with this more informative error.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
-/// The timeout for one replica to open a tunnel, which includes its own timeouts for connecting to the agent.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(3_500);
+/// The timeout for opening a tunnel, which is enough for a callback over a congested link. Pings and probes end an
+/// attempt at an unresponsive replica sooner.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The number of attempts after which the caller learns why no replica relays the connection.
+const MAX_ATTEMPTS: u32 = 7;
 /// How long a replica that sends a message every two seconds may be silent.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of requests that may wait to be sent, which lets encryption overlap with sending.
@@ -44,7 +44,8 @@ pub(super) async fn open(client: &Client, proof: &LeaseProof) -> Result<Tunnel, 
     // Start at a random replica. That spreads the traffic, and a retry can find a replica with a route to the agent.
     let timeouts = CallOptions {
         total: OPEN_TIMEOUT,
-        attempt: ATTEMPT_TIMEOUT,
+        attempt: OPEN_TIMEOUT,
+        attempts: MAX_ATTEMPTS,
         first: endpoints.any_healthy(),
         ..CallOptions::default()
     };

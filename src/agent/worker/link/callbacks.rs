@@ -23,7 +23,7 @@ use tonic::{Response, Status};
 use super::Link;
 
 /// The timeout for calling back. The tickets have expired by then.
-const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a request is remembered, so that its repetitions are ignored.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(10);
 

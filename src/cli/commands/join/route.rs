@@ -72,7 +72,8 @@ impl RouteCheck {
 
         let client = login.builder().build()?;
         let request = CheckAgentRouteRequest { agent_id };
-        let address = client.request_with(CallOptions::within(CHECK_TIMEOUT), request).await?.answer.address;
+        let options = CallOptions { attempt: CHECK_TIMEOUT / 2, ..CallOptions::within(CHECK_TIMEOUT) };
+        let address = client.request_with(options, request).await?.answer.address;
 
         if address.is_empty() {
             print_note("a replica has reached this host by callback, so the host needs no inbound firewall rule");

@@ -43,7 +43,7 @@ async def replace_unreachable_workers(
         if not _should_probe(cluster, request, lease):
             continue
         probe = asyncio.create_task(_agent_responds(lease))
-        replacement = asyncio.create_task(_acquire_replacement(cluster, request, deadline))
+        replacement = asyncio.create_task(_acquire_replacement(cluster, request, deadline, lease.execution_endpoint))
         tasks: set[asyncio.Task[Any]] = {probe, replacement}
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -92,7 +92,7 @@ async def _agent_responds(lease: Lease) -> bool:
 
 
 async def _acquire_replacement(
-    cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, deadline: float
+    cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, deadline: float, endpoint: str
 ) -> tuple[Lease, GrantedLease] | None:
     """After a delay, lease another worker. Return None if there is none, or if its agent does not respond either."""
     await asyncio.sleep(AGENT_RESPONSE_TIMEOUT)
@@ -101,6 +101,12 @@ async def _acquire_replacement(
     single_request.ClearField("count")
     try:
         other = (await acquire(cluster, single_request, max(deadline - time.monotonic(), 0.0)))[0]
+        host = other[1].worker_labels.get("host")
+        if host and other[1].execution_endpoint == endpoint and not is_loopback(agent_address(endpoint)):
+            # Another worker of the same agent would be just as slow.
+            await return_unused(other[0])
+            single_request.selector = ",".join(filter(None, [request.selector.strip(), f"host!={host}"]))
+            other = (await acquire(cluster, single_request, 0.0))[0]
     except Error:
         return None
     responds = False

@@ -17,8 +17,8 @@ from remuda.agent.v1.execution_pb2 import LeaseProof
 from remuda.errors import DEADLINE_PASSED, UNREACHABLE, Error, Unavailable, from_rpc
 from remuda.v1.relay_pb2 import RelayToAgentRequest, RelayToAgentResponse
 
-# The timeouts in seconds for opening a tunnel, in total and at one replica.
-OPEN_TIMEOUT: Final = 6.0
+# The timeouts in seconds for opening a tunnel, which may need a callback, and for connecting to one replica.
+OPEN_TIMEOUT: Final = 15.0
 ATTEMPT_TIMEOUT: Final = 3.5
 # The seconds for which a replica that sends a message every two seconds may be silent.
 SILENCE_TIMEOUT: Final = 10.0
@@ -49,7 +49,7 @@ class Tunnel:
         endpoints.sort(key=cluster.endpoints.is_preferred, reverse=True)
         failure: Error = Unavailable(DEADLINE_PASSED, "no replica responded in time", grpc.StatusCode.DEADLINE_EXCEEDED)
         for endpoint in endpoints:
-            timeout = min(deadline - time.monotonic(), ATTEMPT_TIMEOUT)
+            timeout = deadline - time.monotonic()
             token = cluster.token.metadata
             try:
                 return await wait_for(cls._open_at(cluster, endpoint, proof), timeout)

@@ -22,8 +22,10 @@ use crate::replica::Replica;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of addresses to try, which covers a name with both an IPv4 and an IPv6 address.
 const MAX_ADDRESSES: usize = 2;
-/// How long an agent has to call back. Clients move to another replica half a second later.
-const CALLBACK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an agent has to call back. That takes up to six round trips, on a link that may be congested.
+const CALLBACK_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long to look for a replica that has a stream to the agent.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which a request to call back is repeated, because the agent's stream may be moving.
 const CALLBACK_REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 const NOT_ROUTABLE: &str = "its address is not a routable one, such as a loopback or link-local address";
@@ -143,13 +145,15 @@ impl AgentRoute {
         }));
         let redeemed: Vec<_> = issued.iter_mut().map(|issued| &mut issued.redeemed).collect();
 
+        let undelivered = async {
+            tokio::time::sleep(DELIVERY_TIMEOUT).await;
+            !self.was_contacted()
+        };
+
         tokio::select! {
             Ok(links) = try_join_all(redeemed) => Ok(links.into_iter().map(FrameLink::into_connection).collect()),
-            _ = timeout(CALLBACK_TIMEOUT, keep_asking) => Err(self.unreachable(if self.was_contacted() {
-                "it did not call back within 3 seconds; see the agent's log"
-            } else {
-                "it is not connected to any replica at the moment"
-            })),
+            true = undelivered => Err(self.unreachable("it is not connected to any replica at the moment")),
+            _ = timeout(CALLBACK_TIMEOUT, keep_asking) => Err(self.unreachable("it did not call back; see its log")),
         }
     }
 
