@@ -346,7 +346,7 @@ impl StartupComponents {
             refused_agents: self.publisher.refused_agents(),
             unreachable_agents: Arc::default(),
             callbacks: Arc::default(),
-            relay_limits: service::relay::RelayLimits::new(self.metrics.relayed_connections()),
+            relay_limits: access::RelayLimits::new(self.metrics.relayed_connections()),
             health: HealthMonitor::new(node.clone(), self.metrics.clone(), &settings),
             backups,
             settings,

@@ -11,7 +11,7 @@ use remuda_wire::{reasons, v1};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
-use crate::access::{self, About, Access};
+use crate::access::{self, About, Access, RelayLimits};
 use crate::callbacks::Callbacks;
 use crate::config::ServerConfig;
 use crate::diagnostics::minute_statistics::Minutes;
@@ -25,7 +25,6 @@ use crate::metrics::Metrics;
 use crate::raft::Node;
 use crate::raft::propose::{Committed, ProposeError, Proposed};
 use crate::replica::request_spans::JobSpans;
-use crate::service::relay::RelayLimits;
 use crate::tasks::backups::Backups;
 use crate::tasks::liveness::Liveness;
 use crate::tasks::liveness::open_acquires::OpenAcquires;

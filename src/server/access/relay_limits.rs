@@ -31,7 +31,7 @@ impl RelayLimits {
 
     /// Reserves one connection for the caller, and for the job with the fencing token `epoch` if there is one. One
     /// account may use half of the connections that the replica can relay.
-    pub(in crate::service) fn take(&self, epoch: Option<u64>) -> Result<(RelayPermit, Share), Failure> {
+    pub(crate) fn take(&self, epoch: Option<u64>) -> Result<(RelayPermit, Share), Failure> {
         let limit = auxiliary_connection_limit();
         let permit = self.jobs.take(epoch.unwrap_or(NO_JOB), limit)?;
 
@@ -52,7 +52,7 @@ struct RelayQuota {
 
 /// A guard that counts one relayed connection until it is dropped.
 #[derive(Debug)]
-pub(in crate::service) struct RelayPermit {
+pub(crate) struct RelayPermit {
     quota: Arc<RelayQuota>,
     epoch: u64,
 }

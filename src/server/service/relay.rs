@@ -8,7 +8,6 @@
 //! * Each direction buffers a bounded amount of data, so a slow reader slows down the writer.
 
 mod agent;
-mod quota;
 pub(super) mod route;
 
 use std::sync::Arc;
@@ -28,7 +27,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-pub(crate) use self::quota::RelayLimits;
 use self::route::AgentRoute;
 use super::job::find_job_with_agent;
 use super::middleware::{Deadline, transport_failure};
