@@ -120,6 +120,17 @@ with remuda.connect() as client, client.lease("ci", wait=60) as worker:
         assert subprocess.check_output([*cluster.office, *command], env=environment, timeout=TIMEOUT) == b"hi\n"
 
 
+@pytest.mark.sample
+@pytest.mark.routes("passthrough")
+def test_option_overrides_a_preinstalled_proxy(cluster):
+    host = Host(cluster, "preset")
+    host.settings.parent.mkdir()
+    host.settings.write_text(f'proxy = "http://{PROXY}"\n')
+
+    host.join("--proxy", "none")
+    assert PROXY not in host.settings.read_text()
+
+
 class ReleasedCluster(OfficeCluster):
     """A cluster of release 0.4.0, whose first agent is on the replicas' own network."""
 

@@ -63,6 +63,8 @@ impl Preset {
     pub(super) fn complete(&self, generated: &str, args: &JoinArgs) -> Result<String, Failure> {
         let generated: Table = generated.parse().expect("generated settings are valid TOML");
         let mut settings = self.settings.clone();
+        // The generated settings have this file's proxy, unless `--proxy` has replaced or removed it.
+        settings.remove("proxy");
 
         if let Some(Value::Array(tables)) = settings.get_mut("workers") {
             self.complete_workers(tables, &generated["workers"][0], args)?;

@@ -57,11 +57,7 @@ class Proxy:
         return cls(address, f"Proxy-Authorization:Basic {encoded}")
 
     def channel_options(self, peer: str) -> dict[str, object]:
-        """Return the options with which a gRPC channel to the proxy's address tunnels to `peer`.
-
-        gRPC would derive these from `grpc.http_proxy`, but it ignores that option if `no_proxy` matches the peer or the
-        password contains an `@`.
-        """
+        """Return the options with which a gRPC channel to the proxy's address tunnels to `peer`."""
         options: dict[str, object] = {
             "grpc.http_connect_server": peer,
             "grpc.default_authority": peer,
