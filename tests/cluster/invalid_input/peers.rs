@@ -60,7 +60,9 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             .member_caller_cases("caller")
             .peer_rejects(Code::InvalidArgument, "must", &[("agent_id", "".into())])
             .peer_rejects(Code::InvalidArgument, "no callback", &[("callback", Value::Null)])
-            .any("callback", "it is passed on to the agent"),
+            .any("callback.tickets", "it is passed on to the agent")
+            .any("callback.replica_id", "it is passed on to the agent")
+            .any("callback.replica_endpoint", "it is passed on to the agent"),
         administer(world),
     ]
 }

@@ -28,10 +28,12 @@ mod limits {
 
 /// The documented gRPC code for each error reason. This list deliberately duplicates the server's, as an independent
 /// check.
-const DOCUMENTED_CODES: [(&str, Code); 50] = [
+const DOCUMENTED_CODES: [(&str, Code); 52] = [
     ("HOST_NOT_FOUND", Code::NotFound),
     ("ACCOUNTS_NEEDED", Code::FailedPrecondition),
     ("NOT_RELAYED", Code::FailedPrecondition),
+    ("HOST_UNREACHABLE", Code::FailedPrecondition),
+    ("TICKET_UNKNOWN", Code::FailedPrecondition),
     ("JOB_NOT_FOUND", Code::NotFound),
     ("OUTPUT_NOT_KEPT", Code::NotFound),
     ("ACCOUNTS_NOT_REQUIRED", Code::FailedPrecondition),
