@@ -1,6 +1,10 @@
 //! Defines the command-line interface: every subcommand, flag and environment variable. Scripts depend on these names.
 //!
 //! This module and its children only declare and parse arguments. Other modules implement the commands.
+//!
+//! To start sooner, clap defers the definition of a subcommand's arguments until that subcommand is used. Call `build`
+//! before you visit all arguments. An `Args` struct must not have a doc comment, which would replace the description of
+//! its subcommand.
 
 mod accounts;
 mod backups;
@@ -241,6 +245,7 @@ impl Cli {
 
 /// The subcommands of `remuda`.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum Command {
     /// Lease a worker, run a command on it, and return the worker afterward
     #[command(after_help = RUN_HELP_FOOTER)]
@@ -340,6 +345,7 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum GenerateCommand {
     /// Generate the reference pages in Markdown
     Reference {
@@ -368,6 +374,22 @@ mod tests {
     #[test]
     fn command_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn deferred_arguments_do_not_replace_descriptions() {
+        fn check(declared: &clap::Command, built: &clap::Command) {
+            assert_eq!(declared.get_about(), built.get_about());
+            assert_eq!(declared.get_long_about(), built.get_long_about());
+            declared
+                .get_subcommands()
+                .zip(built.get_subcommands())
+                .for_each(|(declared, built)| check(declared, built));
+        }
+
+        let mut built = Cli::command();
+        built.build();
+        check(&Cli::command(), &built);
     }
 
     #[test]

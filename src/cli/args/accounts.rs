@@ -22,6 +22,7 @@ Examples:
   remuda account create ci-bot --role client --pools ci,gpu-* --expires 90days --out ci-bot.token";
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum AccountCommand {
     /// Create an account and print its access token or invite, which cannot be shown again
     #[command(after_help = CREATE_HELP_FOOTER)]

@@ -30,6 +30,7 @@ Example:
   sudo -u remuda remuda recover --config /etc/remuda/server.toml --inspect";
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum BackupCommand {
     /// Save the cluster's state to a file, including every change acknowledged so far
     Save(BackupSaveArgs),
@@ -65,7 +66,7 @@ pub(crate) struct RestoreArgs {
     pub(crate) settings: ReplicaSettingsArgs,
 }
 
-/// Options shared by `backup restore` and `recover`, which operate on a stopped replica.
+// Options shared by `backup restore` and `recover`, which operate on a stopped replica.
 #[derive(Debug, Args)]
 pub(crate) struct ReplicaSettingsArgs {
     /// The replica's configuration file (TOML). Without it, settings come from the environment and --set

@@ -20,6 +20,7 @@ Example:
   remuda cert show /etc/remuda/*.pem";
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum CertCommand {
     /// Create a CA to sign replica certificates. Distribute ca.pem to replicas, agents and clients, and keep ca.key
     /// away from all of them

@@ -45,7 +45,13 @@ pub(crate) fn print_completion_script(args: &CompletionsArgs) -> Result<(), Fail
 /// Handles a completion request from a shell. Returns `None` if this process was not started for one.
 pub(super) fn handle_completion_request() -> Option<ExitCode> {
     std::env::var_os(COMPLETE_ENV_VAR)?;
-    let asked = CompleteEnv::with_factory(|| with_name_completion(Cli::command(), "")).var(COMPLETE_ENV_VAR);
+    let definition = || {
+        let mut command = Cli::command();
+        command.build();
+        with_name_completion(command, "")
+    };
+
+    let asked = CompleteEnv::with_factory(definition).var(COMPLETE_ENV_VAR);
     match asked.try_complete(std::env::args_os(), std::env::current_dir().ok().as_deref()) {
         Ok(false) => None,
         Ok(true) => Some(ExitCode::SUCCESS),

@@ -28,7 +28,14 @@ pub(super) fn clean_flag_variables() {
 }
 
 /// Makes `command` ignore the environment variables that are empty in this process.
-pub(super) fn ignore_empty_env(command: clap::Command) -> clap::Command {
+pub(super) fn ignore_empty_env(mut command: clap::Command) -> clap::Command {
+    // Visiting all arguments is slow, and usually no variable is empty.
+    let mut values = FLAG_VARIABLES.iter().filter_map(|name| std::env::var(name).ok());
+    if !values.any(|value| value.is_empty() || endpoints::is_empty_list(&value)) {
+        return command;
+    }
+
+    command.build();
     ignore_empty_env_with(command, &|name: &OsStr| std::env::var_os(name))
 }
 
@@ -57,6 +64,12 @@ mod tests {
     use super::*;
     use crate::args::Cli;
 
+    fn built_command() -> clap::Command {
+        let mut command = Cli::command();
+        command.build();
+        command
+    }
+
     #[test]
     fn the_variable_of_every_flag_is_cleaned() {
         fn check(command: &clap::Command) {
@@ -65,13 +78,13 @@ mod tests {
             }
             command.get_subcommands().for_each(check);
         }
-        check(&Cli::command());
+        check(&built_command());
     }
 
     #[test]
     fn empty_variables_are_ignored_in_every_command() {
         let reset =
-            |value: &'static str| ignore_empty_env_with(Cli::command(), &move |_: &OsStr| Some(OsString::from(value)));
+            |value: &'static str| ignore_empty_env_with(built_command(), &move |_: &OsStr| Some(OsString::from(value)));
         fn with_variables(command: &clap::Command) -> Vec<String> {
             let own = command.get_arguments().filter(|arg| arg.get_env().is_some()).map(|arg| arg.get_id().to_string());
             own.chain(command.get_subcommands().flat_map(with_variables)).collect()

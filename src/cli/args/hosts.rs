@@ -32,6 +32,7 @@ every machine that was created after the backup, and replaces those whose agents
 Never run it in a drill.";
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum HostsCommand {
     /// Create hosts when the pool lacks workers, and delete those that are idle or worn out
     #[command(after_help = SERVE_HELP_FOOTER)]

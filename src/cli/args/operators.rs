@@ -20,6 +20,7 @@ Example:
   remuda pool update ci --set lease.ttl=45s --set max_uses=100";
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum PoolCommand {
     /// Create a pool, using defaults for any settings that you omit
     Create {
@@ -159,6 +160,7 @@ pub(crate) struct PoolApplyArgs {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum WorkerCommand {
     /// List workers with their states
     #[command(alias = "ls")]
@@ -358,6 +360,7 @@ pub(crate) struct EventsArgs {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum ReturnsCommand {
     /// List the returns of workers and their cleaning results, newest first. The records are kept for a day
     #[command(alias = "ls")]
@@ -396,6 +399,7 @@ pub(crate) struct ReturnGetArgs {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum ClusterCommand {
     /// Write a bundle for each replica to pass to `remuda join`, in order to create, change or renew a cluster
     #[command(after_help = super::setup::INIT_HELP_FOOTER)]

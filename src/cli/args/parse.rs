@@ -28,7 +28,7 @@ pub(crate) fn parse() -> Result<Cli, ExitCode> {
         return Err(status);
     }
     let argv: Vec<OsString> = std::env::args_os().collect();
-    let mut command = help::adapt_help_to_args(ignore_empty_env(Cli::command()), &argv);
+    let mut command = ignore_empty_env(help::adapt_help_to_args(Cli::command(), &argv));
     let matches = command.try_get_matches_from_mut(&argv);
     let matches = matches.or_else(|error| match error.kind() {
         ErrorKind::UnknownArgument | ErrorKind::MissingRequiredArgument => {

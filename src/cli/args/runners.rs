@@ -40,6 +40,7 @@ pub(crate) enum RunnersCommand {
 }
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum CiSystemCommand {
     /// Run Gitea Actions jobs
     Gitea(GiteaArgs),

@@ -15,6 +15,7 @@ Examples:
   remuda traces export --pool ci --since 10m --once";
 
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub(crate) enum TracesCommand {
     /// Send each job's trace to an OpenTelemetry collector, once its worker has been cleaned
     #[command(after_help = EXPORT_HELP)]

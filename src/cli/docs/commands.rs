@@ -37,7 +37,10 @@ fn every_command_line_is_accepted() {
 
 #[test]
 fn every_example_in_the_help_is_accepted() {
-    let mut commands = vec![Cli::command()];
+    let mut root = Cli::command();
+    root.build();
+
+    let mut commands = vec![root];
     let mut found = Vec::new();
     let mut seen = 0;
     while let Some(command) = commands.pop() {
