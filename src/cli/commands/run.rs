@@ -9,7 +9,7 @@
 //!
 //! A project is uploaded between the acquire and the command, and results are fetched before the return (see
 //! `copy/project.rs`). `forward.rs` connects the running command to this process, `worker_return.rs` returns the
-//! worker, and `exit_status.rs` determines the exit status.
+//! worker, and `conclusion.rs` decides which result to report.
 //!
 //! The first SIGINT, SIGTERM or SIGHUP is forwarded to the job. If the job has not exited after the pool's grace
 //! period, or a second signal arrives, the worker is returned with the job still running, and cleaning stops it. A
@@ -29,7 +29,6 @@ use std::time::Duration;
 
 use remuda_client::execution::RootOptions;
 use remuda_client::{Client, Lease, WorkerReturnError};
-use remuda_wire::v1::JobOutcome;
 
 use crate::args::{Context, LeaseRequestArgs, RunArgs};
 use crate::commands::leases;
@@ -41,13 +40,14 @@ use crate::names;
 use crate::output::waiting;
 use crate::signals::TerminationSignals;
 use crate::state::lease_file::LeaseFileGuard;
+use conclusion::{Conclusion, conclude, job_result};
 use copy::{JobFiles, print_progress};
 pub(crate) use copy::{copy, fetch_results, send_project};
 pub(crate) use environment::parse_env_args;
 pub(crate) use exec::exec;
 use exec::new_execution_id;
 pub(crate) use exit_status::{EXIT_REMUDA_FAILED, shell_status};
-use exit_status::{JobExit, exit_status_for_signal, explain_exit, into_exit_code, job_exit_code};
+use exit_status::{exit_status_for_signal, explain_exit, into_exit_code, job_exit_code};
 pub(crate) use forward::wait_until_lost;
 use forward::{JobCommand, JobEnd, merge_output_if_shared};
 use lease_terms::LeaseTerms;
@@ -60,6 +60,7 @@ use status_file::StatusReport;
 use terminal::{pass_on_ctrl_c, start_and_forward_command};
 use worker_return::{CleaningWaitMode, return_worker};
 
+mod conclusion;
 mod copy;
 mod environment;
 mod escape_filter;
@@ -169,19 +170,9 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     };
     drop(stored);
 
-    let ended = match &end {
-        Ok(JobEnd::Exited(JobExit { status: ended, .. }) | JobEnd::Signalled(_, Some(ended))) => Some(ended),
-        Ok(JobEnd::Signalled(_, None)) | Err(_) => None,
-    };
-    let output_closed = matches!(&end, Ok(JobEnd::Exited(exit)) if exit.output_closed);
-    let has_timed_out = ended.is_some_and(|ended| ended.exceeded_timeout.is_some());
-    let succeeded = (output_closed && !has_timed_out) || ended.is_some_and(|ended| shell_status(ended) == 0);
-    let outcome = if succeeded { JobOutcome::Success } else { JobOutcome::Failure };
-    let exit_code = ended.and_then(job_exit_code);
-    report.exit = ended.cloned();
-
+    report.exit = end.as_ref().ok().and_then(JobEnd::status).cloned();
     let wait = if args.wait_clean { CleaningWaitMode::Clean } else { CleaningWaitMode::for_job_files(&files) };
-    let result = start_attempted.then_some((outcome, exit_code));
+    let result = start_attempted.then(|| job_result(end.as_ref().ok()));
     let returned = return_worker(&client, &lease, result, wait, &mut signals).await;
     if matches!(&returned, Err(Failure::Return(WorkerReturnError::Stale(_))))
         && let Some(stopped) = lease_terms::failure_if_job_stopped(&client, lease.key()).await
@@ -189,16 +180,13 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         return Err(stopped);
     }
 
-    // Report the first failure. If the return failed too, print that as well.
-    match (end, returned) {
-        (Ok(_), Err(failure)) => terms.explain_expiry(Err(failure)).await,
-        (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => {
-            Ok(exit_status_for_signal(signal))
-        }
-        (Ok(JobEnd::Exited(exit)), Ok(None)) => exit.final_status(fetched, "job"),
-        (Err(failure), returned) => {
-            if let Err(second) = returned {
-                second.print();
+    match conclude(end, returned) {
+        Conclusion::Exited(exit) => exit.final_status(fetched, "job"),
+        Conclusion::Signalled(signal) => Ok(exit_status_for_signal(signal)),
+        Conclusion::ReturnFailed(failure) => terms.explain_expiry(Err(failure)).await,
+        Conclusion::RunFailed { failure, return_failure } => {
+            if let Some(return_failure) = return_failure {
+                return_failure.print();
             }
             Err(failure)
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use remuda_client::execution::{Execution, Output};
 use remuda_client::{Client, Lease};
 use remuda_wire::agent::v1::ExitStatus;
+use remuda_wire::reasons;
 use tokio::sync::mpsc;
 
 use super::exit_status::JobExit;
@@ -26,6 +27,16 @@ pub(super) enum JobEnd {
     /// This process stopped waiting for the job after receiving the given signal. The exit status is present if the job
     /// had already exited, with only its output left to write.
     Signalled(i32, Option<ExitStatus>),
+}
+
+impl JobEnd {
+    /// Returns the job's exit status, or `None` if the job was still running.
+    pub(super) fn status(&self) -> Option<&ExitStatus> {
+        match self {
+            Self::Exited(exit) => Some(&exit.status),
+            Self::Signalled(_, status) => status.as_ref(),
+        }
+    }
 }
 
 /// A command to run on a leased worker.
@@ -168,7 +179,7 @@ pub(crate) async fn wait_until_lost(lease: &mut Lease) -> Failure {
         }
         if standing.interrupted {
             let message = format!("the job on {} was interrupted: INTERRUPTED", lease.worker());
-            return Failure::JobLost { message, reason: "INTERRUPTED".to_owned() };
+            return Failure::JobLost { message, reason: reasons::INTERRUPTED.name.to_owned() };
         }
         lease.changed().await;
     }
