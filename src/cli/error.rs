@@ -285,7 +285,7 @@ pub(crate) const CLIENT_ERROR_REASONS: [(&str, &str, &str); 4] = [
 
 fn hint_for_error(error: &Error) -> Option<&'static str> {
     // Do not suggest this for STALE_LEASE, because draining would stop whichever job holds the worker by then.
-    if error.is("WRONG_SECRET") {
+    if error.is(reasons::WRONG_SECRET.name) {
         return Some("to take the worker back without its lease file, run `remuda worker drain --now`");
     }
     if error.is(reason::NO_AVAILABLE_WORKER) {

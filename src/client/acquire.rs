@@ -18,6 +18,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use remuda_wire::reasons;
 use remuda_wire::v1;
 use remuda_wire::waiting::WHY_FACT;
 use tonic::Code;
@@ -324,12 +325,14 @@ impl Client {
     ) -> AfterFailedAcquire {
         if error.outcome() == Outcome::Absent {
             cancel.ticket = None;
-            return match error.reason() {
-                "WAITER_DROPPED" => AfterFailedAcquire::RetryAfter(Duration::ZERO),
-                "WAITER_EXPIRED" => AfterFailedAcquire::Failed(no_worker_error(acquire).with_fact_of(&error, WHY_FACT)),
+            return match reasons::find(error.reason()) {
+                Some(reasons::WAITER_DROPPED) => AfterFailedAcquire::RetryAfter(Duration::ZERO),
+                Some(reasons::WAITER_EXPIRED) => {
+                    AfterFailedAcquire::Failed(no_worker_error(acquire).with_fact_of(&error, WHY_FACT))
+                }
                 // The cluster executed none of the attempts, so it is safe to start over.
-                "REQUEST_TOO_OLD" if !wait.is_zero() => AfterFailedAcquire::RetryAfter(Duration::ZERO),
-                "QUEUE_FULL" if !wait.is_zero() => AfterFailedAcquire::QueueFull(error),
+                Some(reasons::REQUEST_TOO_OLD) if !wait.is_zero() => AfterFailedAcquire::RetryAfter(Duration::ZERO),
+                Some(reasons::QUEUE_FULL) if !wait.is_zero() => AfterFailedAcquire::QueueFull(error),
                 _ => AfterFailedAcquire::Failed(error),
             };
         }
@@ -353,7 +356,9 @@ impl Client {
             _ if timed_out_in_queue(&error, &prior_state) => AfterFailedAcquire::Failed(no_worker_error(acquire)),
             // The request expired during an outage, but there is still time to wait. It has been cancelled, so send a
             // new one.
-            _ if !wait.is_zero() && error.is("REQUEST_TOO_OLD") => AfterFailedAcquire::RetryAfter(Duration::ZERO),
+            _ if !wait.is_zero() && error.is(reasons::REQUEST_TOO_OLD.name) => {
+                AfterFailedAcquire::RetryAfter(Duration::ZERO)
+            }
             _ => AfterFailedAcquire::Failed(error.with_outcome(Outcome::Absent)),
         }
     }
@@ -392,7 +397,7 @@ fn check_granted_count(granted: &[v1::Lease], count: u32) -> Result<(), Error> {
         return Ok(());
     }
     let message = "the replicas run an earlier release, which leases one worker at a time";
-    Err(Error::local("UPGRADE_UNFINISHED", Code::FailedPrecondition, Outcome::Absent, message))
+    Err(Error::local(reasons::UPGRADE_UNFINISHED.name, Code::FailedPrecondition, Outcome::Absent, message))
 }
 
 /// Returns `true` if an acquire request waited in the pool's queue until its time ran out. `prior_state` is the

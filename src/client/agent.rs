@@ -20,6 +20,7 @@ use std::time::Duration;
 use remuda_transport::{ByteStream, DialError, Dialer};
 use remuda_wire::agent::v1::LeaseProof;
 use remuda_wire::execution_endpoint::{ExecutionEndpoint, OUTBOUND_ONLY_ADDRESS};
+use remuda_wire::reasons;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
@@ -143,7 +144,7 @@ impl AgentConnector {
         if relayed.fact("from_agent").is_some() {
             return relayed.clone();
         }
-        let relay_failure = if relayed.is("UNKNOWN_METHOD") {
+        let relay_failure = if relayed.is(reasons::UNKNOWN_METHOD.name) {
             "the replicas run an earlier release, which cannot relay"
         } else {
             relayed.message()

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use remuda_wire::reasons;
+
 use crate::error::Error;
 
 /// Generates the delays between retries, using exponential backoff with full jitter.
@@ -53,8 +55,15 @@ impl RetryRoundBackoff {
     /// delays would only prolong the outage.
     const MAX_DELAY: Duration = Duration::from_millis(500);
     /// The error reasons that replicas return while the cluster is electing a new leader.
-    const ELECTION_REASONS: [&str; 7] =
-        ["LOG_BEHIND", "NOT_ACCEPTED", "NO_LEADER", "NO_QUORUM", "OUTCOME_UNKNOWN", "SHUTTING_DOWN", "UNATTENDED"];
+    const ELECTION_REASONS: [&str; 7] = [
+        reasons::LOG_BEHIND.name,
+        reasons::NOT_ACCEPTED.name,
+        reasons::NO_LEADER.name,
+        reasons::NO_QUORUM.name,
+        reasons::OUTCOME_UNKNOWN.name,
+        reasons::SHUTTING_DOWN.name,
+        reasons::UNATTENDED.name,
+    ];
 
     /// Returns how long to wait after a call has failed at every replica, before trying them all again. `error` is the
     /// most informative of those failures.

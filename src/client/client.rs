@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
+use remuda_wire::reasons;
 use remuda_wire::v1::{GetTimeRequest, GetTimeResponse};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -297,7 +298,7 @@ impl Client {
             attempts += 1;
             match self.fetch_all_pages(request.clone(), attempts > 1).await {
                 // The replica that held the pages has failed or discarded them, so restart the listing.
-                Err(e) if e.is("PAGE_EXPIRED") && attempts < MAX_LIST_ATTEMPTS => {}
+                Err(e) if e.is(reasons::PAGE_EXPIRED.name) && attempts < MAX_LIST_ATTEMPTS => {}
                 done => return done,
             }
         }

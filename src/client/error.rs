@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use remuda_wire::reasons;
 use tonic::transport::Uri;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
@@ -20,7 +21,8 @@ use tonic_types::StatusExt as _;
 pub const DOMAIN: &str = "remuda";
 
 /// The reasons with which the cluster denies a client access.
-pub(crate) const ACCESS_DENIED_REASONS: [&str; 4] = ["ROLE_MISSING", "TOKEN_EXPIRED", "TOKEN_NEEDED", "TOKEN_UNKNOWN"];
+pub(crate) const ACCESS_DENIED_REASONS: [&str; 4] =
+    [reasons::ROLE_MISSING.name, reasons::TOKEN_EXPIRED.name, reasons::TOKEN_NEEDED.name, reasons::TOKEN_UNKNOWN.name];
 
 /// The error reasons that this library generates itself. All other reasons come from the cluster.
 pub mod reason {
@@ -59,7 +61,7 @@ pub mod reason {
     }
 
     /// The reason that the cluster returns when it does not execute a request because the request has expired.
-    pub(crate) const REQUEST_TOO_OLD: &str = "REQUEST_TOO_OLD";
+    pub(crate) const REQUEST_TOO_OLD: &str = super::reasons::REQUEST_TOO_OLD.name;
 }
 
 /// Tells whether a failed call may have taken effect.
@@ -274,7 +276,7 @@ impl Error {
 
     /// Returns `true` if the cluster rejected the access token itself, because its account was removed or has expired.
     pub(crate) fn is_token_rejected(&self) -> bool {
-        self.is("TOKEN_UNKNOWN") || self.is("TOKEN_EXPIRED")
+        self.is(reasons::TOKEN_UNKNOWN.name) || self.is(reasons::TOKEN_EXPIRED.name)
     }
 
     /// Returns `true` if the cluster, rather than a proxy, denied the caller access.

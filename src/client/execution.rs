@@ -18,6 +18,7 @@ use remuda_wire::agent::v1::{
     WriteInputRequest, WriteInputResponse, file_copy::Direction,
 };
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
+use remuda_wire::reasons;
 use remuda_wire::v1::GetLeaseRequest;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -455,12 +456,12 @@ impl Execution {
     /// not support command ids reports a missing lease, because the lease is nested in a field that it does not know.
     fn error_from_status(&self, status: &Status) -> Error {
         let error = Error::from_status(status);
-        if error.is("OUTPUT_NOT_KEPT") {
+        if error.is(reasons::OUTPUT_NOT_KEPT.name) {
             // A relaying replica checks the proof by listing the job's commands, which fails like this after its end.
             let message = format!("the lease with epoch {} is not the worker's current lease", self.key.epoch);
-            return error.with_reason("STALE_LEASE", Code::FailedPrecondition, message);
+            return error.with_reason(reasons::STALE_LEASE.name, Code::FailedPrecondition, message);
         }
-        if self.key.secret.is_visit() && error.is("WRONG_SECRET") {
+        if self.key.secret.is_visit() && error.is(reasons::WRONG_SECRET.name) {
             let message = format!(
                 "the agent of {} runs an earlier release, which does not support visiting a job without its lease",
                 self.key.worker
@@ -535,7 +536,7 @@ impl Execution {
     /// likely cause is that the client runs on a different machine from the worker, so that the address leads to some
     /// other agent.
     async fn explain_wrong_agent(&self, error: Error) -> Error {
-        let is_denied = error.is("STALE_LEASE") || error.is("WORKER_NOT_FOUND");
+        let is_denied = error.is(reasons::STALE_LEASE.name) || error.is(reasons::WORKER_NOT_FOUND.name);
         let agent = ExecutionEndpoint::parse(&self.connection.lock().endpoint);
         let Some(agent) = agent.filter(|agent| is_denied && is_loopback(&agent.address)) else { return error };
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
@@ -566,7 +567,7 @@ impl Execution {
         let request = GetLeaseRequest { worker: self.key.worker.to_string(), read: None };
         let lease = match self.client.request_with(CallOptions::within(limits::LEASE_LOOKUP_TIMEOUT), request).await {
             Ok(answered) => answered.answer.lease.filter(|lease| lease.epoch == self.key.epoch),
-            Err(error) if error.is("LEASE_NOT_FOUND") => None,
+            Err(error) if error.is(reasons::LEASE_NOT_FOUND.name) => None,
             Err(_) => return Ok(()),
         };
         if lease.as_ref().is_some_and(|lease| lease.commands_disabled) {

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use remuda_wire::reasons;
 use remuda_wire::v1;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, watch};
@@ -417,12 +418,18 @@ impl LeaseTable {
             Some(known) if known.key.epoch == key.epoch && known.key.secret == key.secret => known,
             Some(known) if known.key.epoch >= key.epoch => {
                 let outdated = HeldLease::new(key);
-                outdated.mark_ended("STALE_LEASE", "this client holds another lease of the worker, which is not older");
+                outdated.mark_ended(
+                    reasons::STALE_LEASE.name,
+                    "this client holds another lease of the worker, which is not older",
+                );
                 outdated
             }
             older => {
                 if let Some(older) = older {
-                    older.mark_ended("STALE_LEASE", "this client has since acquired a newer lease of the worker");
+                    older.mark_ended(
+                        reasons::STALE_LEASE.name,
+                        "this client has since acquired a newer lease of the worker",
+                    );
                 }
                 let held = HeldLease::new(key);
                 table.insert(held.key.worker.clone(), Arc::clone(&held));

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
 use remuda_transport::REPLICAS_HEADER;
+use remuda_wire::reasons;
 use remuda_wire::v1::ResponseHeader;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
@@ -56,10 +57,10 @@ mod limits {
 pub(crate) const LIMITS_LOG_TARGET: &str = "remuda_client::limits";
 /// The reason with which a replica that is low on disk space refuses writes that grow the state. Other replicas may
 /// still have space.
-const DISK_LOW: &str = "DISK_LOW";
+const DISK_LOW: &str = reasons::DISK_LOW.name;
 /// The reason with which an older replica refuses a call that it does not support. During an upgrade, other replicas
 /// may support it.
-const UNKNOWN_METHOD: &str = "UNKNOWN_METHOD";
+const UNKNOWN_METHOD: &str = reasons::UNKNOWN_METHOD.name;
 /// The error reasons that do not prove that a write had no effect. A replica returns them without checking whether it
 /// has already executed the request, or after discarding that record, so an earlier attempt may have taken effect or
 /// may still do so.
@@ -67,14 +68,14 @@ const UNKNOWN_OUTCOME_REASONS: [&str; 11] = [
     reason::REQUEST_TOO_OLD,
     DISK_LOW,
     UNKNOWN_METHOD,
-    "AGENT_NOT_ENROLLED",
-    "DIVERGED",
-    "ROLE_MISSING",
-    "TOKEN_EXPIRED",
-    "TOKEN_NEEDED",
-    "TOKEN_UNKNOWN",
-    "TOO_MANY_OUTCOMES",
-    "WINDOW_TOO_LONG",
+    reasons::AGENT_NOT_ENROLLED.name,
+    reasons::DIVERGED.name,
+    reasons::ROLE_MISSING.name,
+    reasons::TOKEN_EXPIRED.name,
+    reasons::TOKEN_NEEDED.name,
+    reasons::TOKEN_UNKNOWN.name,
+    reasons::TOO_MANY_OUTCOMES.name,
+    reasons::WINDOW_TOO_LONG.name,
 ];
 
 /// The timeouts and retry limits of a call. The default allows 10 seconds in total and 2.5 seconds per attempt.

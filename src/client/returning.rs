@@ -7,6 +7,7 @@ mod by_job;
 
 use std::time::{Duration, Instant};
 
+use remuda_wire::reasons;
 use remuda_wire::state_reasons;
 use remuda_wire::v1::{self, JobOutcome, r#return::Result as Ended};
 
@@ -82,7 +83,8 @@ pub enum WorkerReturnError {
 }
 
 /// The error reasons which mean that a lease no longer holds its worker.
-const STALE_LEASE_REASONS: [&str; 4] = ["STALE_LEASE", "LEASE_ENDED", "WRONG_SECRET", "WRONG_STATE"];
+const STALE_LEASE_REASONS: [&str; 4] =
+    [reasons::STALE_LEASE.name, reasons::LEASE_ENDED.name, reasons::WRONG_SECRET.name, reasons::WRONG_STATE.name];
 
 impl Client {
     /// Returns a worker that this client holds for `job`, and waits until the worker has been cleaned and checked.
@@ -276,7 +278,7 @@ fn return_request(key: &LeaseKey, outcome: JobOutcome) -> v1::ReturnWorkerReques
 /// Returns `true` if `error` says that the lease ended because `job` has already returned the worker.
 fn ended_by_return(error: &Error, job: &JobId) -> bool {
     let named = error.fact("return").is_some();
-    error.is("LEASE_ENDED")
+    error.is(reasons::LEASE_ENDED.name)
         && named
         && error.fact("cause") == Some("RETURNED")
         && error.fact("job_id") == Some(job.as_str())

@@ -10,6 +10,7 @@
 
 use std::time::{Duration, Instant};
 
+use remuda_wire::reasons;
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::{Event, ListPoolsRequest, WatchEventsRequest, WatchEventsResponse, Worker};
 use tonic::{Code, Streaming};
@@ -367,7 +368,7 @@ impl WatchStream {
         let endpoints = &self.client.inner.endpoints;
         let has_new_token =
             error.code() == Code::Unauthenticated && endpoints.has_replaced_token(self.access_token.as_ref());
-        if error.is("SLOW_CONSUMER") || has_new_token {
+        if error.is(reasons::SLOW_CONSUMER.name) || has_new_token {
             self.tried.clear();
             return Ok(());
         }

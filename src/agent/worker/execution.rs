@@ -25,10 +25,11 @@ use remuda_wire::agent::v1::{
     RemoveOutputResponse, ResizeTerminalRequest, ResizeTerminalResponse, SignalExecutionRequest,
     SignalExecutionResponse, WriteInputRequest, WriteInputResponse,
 };
+use remuda_wire::reasons;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use tracing::Instrument as _;
 
 use crate::host::{Host, LeasePaths};
@@ -128,7 +129,7 @@ pub fn job_lost(facts: &Facts, lease: &LeasePaths, boot_id: &str) -> io::Result<
 impl Executions {
     fn handle(&self, proof: &LeaseProof) -> Result<&WorkerHandle, Status> {
         let message = "this agent does not serve that worker";
-        let absent = || refusal_error(Code::NotFound, "WORKER_NOT_FOUND", message, &[("worker", &proof.worker)]);
+        let absent = || refusal_error(reasons::WORKER_NOT_FOUND, message, &[("worker", &proof.worker)]);
         self.workers.handle(&proof.worker).ok_or_else(absent)
     }
 

@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use remuda_client::{Client, Error, WatchItem, WatchOptions, WatchStream};
+use remuda_wire::reasons;
 use remuda_wire::v1::{ListEventsRequest, ListEventsResponse, WatchEventsResponse};
 
 use crate::args::{Context, EventsArgs};
@@ -61,7 +62,7 @@ pub(crate) async fn run_events_command(context: &Context, args: EventsArgs) -> R
 
     match print_events(&client, context.output, &options).await {
         // Without `--since`, the user did not ask for compacted events, so restart at the oldest retained one.
-        Err(Failure::Call(error)) if args.since.is_none() && error.is("REVISION_COMPACTED") => {
+        Err(Failure::Call(error)) if args.since.is_none() && error.is(reasons::REVISION_COMPACTED.name) => {
             let oldest = oldest_retained_revision(&error).ok_or(Failure::Call(error))?;
             print_events(
                 &client,

@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::try_join_all;
 use remuda_client::{Client, Error, WatchItem, WatchOptions, WatchStart};
 use remuda_daemon::notify;
+use remuda_wire::reasons;
 use remuda_wire::v1::{
     Consistency, Event, GetJobRequest, GetPoolRequest, GetReturnRequest, JobOutcome, ListReturnsRequest, ReadOptions,
     Return, r#return,
@@ -133,7 +134,7 @@ impl Exporter {
                 }
                 Some(Ok(WatchItem::Bookmark { revision, .. })) => self.position = self.position.max(Some(revision)),
                 Some(Ok(WatchItem::Workers { .. })) => {}
-                Some(Err(error)) if error.is("REVISION_COMPACTED") => {
+                Some(Err(error)) if error.is(reasons::REVISION_COMPACTED.name) => {
                     self.export().await?;
                     let oldest = oldest_retained_revision(&error);
                     match (oldest, self.position) {
@@ -271,7 +272,7 @@ impl Exporter {
 
     /// Waits if the exporter should try again after this error, and otherwise returns the error.
     async fn pause_before_retry(&self, error: Error) -> Result<(), Error> {
-        if self.once || !(error.is_transient() || error.is("PAGE_EXPIRED")) {
+        if self.once || !(error.is_transient() || error.is(reasons::PAGE_EXPIRED.name)) {
             return Err(error);
         }
         tracing::warn!(%error, "cannot read from the cluster: trying again");

@@ -9,6 +9,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
+use remuda_wire::reasons;
 
 use super::saturating_i64;
 use crate::raft::Node;
@@ -106,9 +107,9 @@ impl ReplicationMetrics {
 
     pub(super) fn count_failed_proposal(&self, error: &ProposeError) {
         let reason = match error {
-            ProposeError::NoLeader { .. } => "NO_LEADER",
-            ProposeError::NotAccepted { .. } => "NOT_ACCEPTED",
-            ProposeError::Unknown { .. } => "OUTCOME_UNKNOWN",
+            ProposeError::NoLeader { .. } => reasons::NO_LEADER.name,
+            ProposeError::NotAccepted { .. } => reasons::NOT_ACCEPTED.name,
+            ProposeError::Unknown { .. } => reasons::OUTCOME_UNKNOWN.name,
         };
         self.failed.get_or_create_owned(&ReasonLabel { reason: reason.to_owned() }).inc();
     }

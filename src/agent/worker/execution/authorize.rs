@@ -11,8 +11,9 @@
 use std::sync::Arc;
 
 use remuda_wire::agent::v1::LeaseProof;
+use remuda_wire::reasons;
 use sha2::{Digest as _, Sha256};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::check::ExecutionRef;
 use super::refusal::{job_interrupted_error, not_found_error, refusal_error};
@@ -97,5 +98,5 @@ pub(super) fn check_secret(proof: &LeaseProof, secret_sha256: &[u8]) -> Result<(
         return Ok(());
     }
     let message = "the secret does not belong to this lease";
-    Err(refusal_error(Code::PermissionDenied, "WRONG_SECRET", message, &[("worker", &proof.worker)]))
+    Err(refusal_error(reasons::WRONG_SECRET, message, &[("worker", &proof.worker)]))
 }

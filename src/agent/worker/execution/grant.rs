@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use remuda_wire::agent::v1::LeaseProof;
+use remuda_wire::reasons;
 use remuda_wire::v1;
 use tokio::sync::Semaphore;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::refusal::refusal_error;
 use crate::worker::link::is_refusal;
@@ -99,11 +100,11 @@ pub(super) fn stale_epoch_error(proof: &LeaseProof, newer_token: u64) -> Status 
     let presented = proof.epoch.to_string();
     let current = newer_token.to_string();
     let facts = [("worker", proof.worker.as_str()), ("presented", &presented), ("current", &current)];
-    refusal_error(Code::FailedPrecondition, "STALE_LEASE", &message, &facts)
+    refusal_error(reasons::STALE_LEASE, &message, &facts)
 }
 
 /// Returns the retryable error for a lease that may be valid but that the agent has not seen yet.
 pub(super) fn lease_not_seen_yet_error(proof: &LeaseProof) -> Status {
     let message = "the agent has not heard of this lease yet; try again";
-    refusal_error(Code::Unavailable, "GRANT_NOT_SEEN", message, &[("worker", &proof.worker)])
+    refusal_error(reasons::GRANT_NOT_SEEN, message, &[("worker", &proof.worker)])
 }

@@ -12,8 +12,9 @@ use remuda_wire::agent::v1::{
     JobCommand, JobUsage, LeaseProof, ListCommandsRequest, ListCommandsResponse, OutputChunk, OutputPiece,
     ReadOutputRequest, ReadOutputResponse,
 };
+use remuda_wire::reasons;
 use tokio::time::Instant;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::authorize::check_secret;
 use super::refusal::refusal_error;
@@ -215,5 +216,5 @@ fn output_not_kept_error(archives_output: bool) -> Status {
              other's output"
         }
     };
-    refusal_error(Code::NotFound, "OUTPUT_NOT_KEPT", message, &[])
+    refusal_error(reasons::OUTPUT_NOT_KEPT, message, &[])
 }

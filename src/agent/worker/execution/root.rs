@@ -45,7 +45,7 @@ pub(crate) struct RootPreparation {
 }
 
 fn refuse(reason: &Reason, message: &str) -> Status {
-    refusal_error(reason.code, reason.name, message, &[])
+    refusal_error(reason, message, &[])
 }
 
 fn already_chosen_error() -> Status {

@@ -7,7 +7,8 @@ use futures_util::future::BoxFuture;
 use prost::Message as _;
 use remuda_wire::agent::v1::ExecuteRequest;
 use remuda_wire::agent::v1::file_copy::Direction;
-use tonic::{Code, Status};
+use remuda_wire::reasons;
+use tonic::Status;
 use tracing::Instrument as _;
 
 use super::authorize::AuthorizedExecution;
@@ -49,7 +50,7 @@ impl Executions {
             None if executions::list_executions(lease).len() > limits::MAX_EXECUTIONS => {
                 let message =
                     format!("{} commands were started under this lease, which is the limit", limits::MAX_EXECUTIONS);
-                return Err(refusal_error(Code::ResourceExhausted, "TOO_MANY_EXECUTIONS", &message, &[]));
+                return Err(refusal_error(reasons::TOO_MANY_EXECUTIONS, &message, &[]));
             }
             Some(_) | None => {}
         }

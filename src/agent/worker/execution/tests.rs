@@ -5,6 +5,7 @@ use std::pin::pin;
 use futures_util::FutureExt as _;
 use remuda_wire::agent::v1::execution_service_client::ExecutionServiceClient;
 use remuda_wire::v1;
+use tonic::Code;
 use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 

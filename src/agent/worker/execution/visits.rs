@@ -18,11 +18,12 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use remuda_client::Error;
 use remuda_wire::agent::v1::LeaseProof;
+use remuda_wire::reasons;
 use remuda_wire::v1::CheckVisitRequest;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::refusal::refusal_error;
 use super::{Executions, grant, run_blocking_io};
@@ -80,9 +81,7 @@ impl Visit {
         } else {
             "your access to this job is read-only, so you cannot run commands in it"
         };
-        let id = id
-            .filter(|_| self.enters)
-            .ok_or_else(|| refusal_error(Code::PermissionDenied, "ROLE_MISSING", message, &[]))?;
+        let id = id.filter(|_| self.enters).ok_or_else(|| refusal_error(reasons::ROLE_MISSING, message, &[]))?;
         self.has_run.store(true, Ordering::Relaxed);
         Ok(format!("{}{id}", self.prefix))
     }
@@ -98,7 +97,7 @@ fn visitor_process_marker(lease: &LeasePaths, prefix: &str) -> String {
 }
 
 pub(super) fn visit_ended_error() -> Status {
-    refusal_error(Code::PermissionDenied, "VISIT_ENDED", "this visit to the job has ended", &[])
+    refusal_error(reasons::VISIT_ENDED, "this visit to the job has ended", &[])
 }
 
 impl Executions {

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use futures_util::{StreamExt as _, stream};
 use remuda_client::Client;
+use remuda_wire::reasons;
 use remuda_wire::v1::{self, worker::State};
 
 use super::workload::Workload;
@@ -104,7 +105,7 @@ pub(super) async fn remove_pool(workload: &Workload) -> Result<(), Failure> {
         let name = workload.pool.clone();
         let request = v1::DeletePoolRequest { name, actor: user_at_host(), ..Default::default() };
         let Err(error) = workload.clients[0].write(request).await else { return Ok(()) };
-        if !error.is("POOL_NOT_EMPTY") || Instant::now() > deadline {
+        if !error.is(reasons::POOL_NOT_EMPTY.name) || Instant::now() > deadline {
             // A failed retirement explains why the pool is not empty.
             return Err(failures.into_values().next().unwrap_or(error).into());
         }
