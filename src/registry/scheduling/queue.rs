@@ -143,6 +143,12 @@ impl State {
         })
     }
 
+    /// Returns the ids of the requests that [`copy_waiters`](Self::copy_waiters) would copy, which is much quicker.
+    pub fn waiter_ids<'a>(&'a self, pool: &PoolId) -> impl Iterator<Item = crate::WaiterId> + use<'a> {
+        let queues = self.index.pools.get(pool).into_iter().flat_map(|index| index.wait_queues.values());
+        queues.flat_map(|queue| queue.waiters.iter().map(|(_, id)| *id))
+    }
+
     /// Returns a snapshot of the counts needed to compute the positions of a pool's queued requests.
     pub fn outlook(&self, pool: &PoolId) -> Outlook {
         let Some((index, row)) = self.index.pools.get(pool).zip(self.pools.get(pool)) else {

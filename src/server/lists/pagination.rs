@@ -21,10 +21,11 @@ use parking_lot::Mutex;
 use prost::Message;
 use remuda_registry::queue::Wanting;
 use remuda_registry::row::Table;
-use remuda_registry::{AccountId, ReplicaId, Revision};
+use remuda_registry::{AccountId, ReplicaId, Revision, WaiterId};
 use remuda_wire::convert::Violations;
 use remuda_wire::reasons;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::{self, ReadTurn};
@@ -60,6 +61,8 @@ mod limits {
 pub struct Pages {
     issuer: TokenIssuer,
     snapshots: Mutex<HashMap<u64, RetainedSnapshot>>,
+    /// Limits the work on long queues to half of the CPUs, which leaves the rest to other calls.
+    pub(crate) queue_threads: Semaphore,
 }
 
 /// Identifies the replica process that issued a page token.
@@ -73,8 +76,11 @@ struct TokenIssuer {
 }
 
 /// The queued acquires that a list shows. They are copied from memory, because their rows are not sorted by pool.
+#[derive(Clone)]
 pub(crate) struct QueueCopy {
     pub(crate) revision: Revision,
+    /// The ids of the acquires, in the order in which the registry returns them.
+    pub(crate) ids: Arc<[WaiterId]>,
     /// The acquires, sorted by pool and then by queue position.
     pub(crate) waiting: Arc<Vec<Wanting>>,
 }
@@ -252,7 +258,8 @@ impl Pages {
     /// Creates an empty snapshot store for this replica.
     pub fn new(cluster: String, replica: ReplicaId) -> Arc<Self> {
         let issuer = TokenIssuer { cluster, replica: replica.0, run: rand::random() };
-        Arc::new(Self { issuer, snapshots: Mutex::default() })
+        let threads = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2));
+        Arc::new(Self { issuer, snapshots: Mutex::default(), queue_threads: Semaphore::new(threads) })
     }
 
     /// Parses the page token of a request. Returns `None` for the first page or an invalid token.
@@ -314,23 +321,15 @@ impl Pages {
         URL_SAFE_NO_PAD.encode(postcard::to_allocvec(&token).expect("a token holds only plain fields"))
     }
 
-    /// Deduplicates the copies of the acquire queue that paginated lists keep in memory. Returns an existing copy if
-    /// one equals `waiting`, and otherwise `waiting` itself.
+    /// Returns the copy of another list in progress, if it has exactly the acquires `ids` that wait at `revision`.
     ///
     /// A client that polls an unchanged queue thus costs only one copy. A queued acquire never changes, so comparing
     /// the ids is enough.
-    pub(crate) fn share_waiters(&self, mut waiting: Vec<Wanting>) -> Arc<Vec<Wanting>> {
-        let is_same = |other: &&Arc<Vec<Wanting>>| {
-            other.len() == waiting.len() && other.iter().zip(&waiting).all(|((a, _), (b, _))| a.id == b.id)
-        };
+    pub(crate) fn find_queue(&self, revision: Revision, ids: &[WaiterId]) -> Option<QueueCopy> {
         let snapshots = self.snapshots.lock();
-        let mut copies = snapshots.values().filter_map(|snapshot| Some(&snapshot.queue.as_ref()?.waiting));
-        if let Some(copy) = copies.find(is_same) {
-            return Arc::clone(copy);
-        }
-
-        waiting.shrink_to_fit();
-        Arc::new(waiting)
+        let copy =
+            snapshots.values().filter_map(|snapshot| snapshot.queue.as_deref()).find(|copy| *copy.ids == *ids)?;
+        Some(QueueCopy { revision, ..copy.clone() })
     }
 
     /// Drops expired snapshots until the replica closes.

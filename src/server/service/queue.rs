@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use remuda_registry::PoolId;
 use remuda_registry::queue::Wanting;
 use remuda_registry::refusal::Refusal;
+use remuda_registry::{PoolId, State};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::queue::waiter_to_proto;
 use remuda_wire::convert::sharing::{idle_hosts_to_proto, shortage_to_proto, team_stats_to_proto};
@@ -53,16 +53,22 @@ pub(super) async fn list_waiting_acquires(
         return Err(Refusal::PoolNotFound { pool: pool.clone() }.into());
     }
 
-    let queue = Arc::clone(page.queue.get_or_insert_with(|| Arc::new(copy_queues(replica, &parent))));
+    let queue = match page.queue.take() {
+        Some(queue) => queue,
+        None => Arc::new(copy_queues(replica, &parent).await),
+    };
+    page.queue = Some(Arc::clone(&queue));
+
     // Check access again, because the copy may be newer than the state that authorized the read.
     access::check(&replica.node, About::None)?;
 
     let first = page.after.as_slice().try_into().map_or(0, u64::from_be_bytes);
     let first = usize::try_from(first).unwrap_or(usize::MAX);
     let mut builder = PageBuilder::new(size, page.after.clone());
-    let is_whole = process_queue(queue.waiting.len(), || {
+    let is_whole = process_queue(replica, queue.waiting.len(), || {
         fill_page(replica, &queue.waiting, &request.job_id, (first, size), &mut builder)
-    });
+    })
+    .await;
     let (waiters, last) = if is_whole { builder.last() } else { builder.partial() };
 
     let mut header = replica.page_header(&page, request.read.as_ref());
@@ -76,26 +82,46 @@ pub(super) async fn list_waiting_acquires(
 
 /// Returns a sorted copy of the acquire requests that are waiting for workers. It covers the pool that `parent` names,
 /// or else all pools that the caller may access.
-fn copy_queues(replica: &Replica, parent: &Parent) -> QueueCopy {
-    let (revision, mut waiting): (_, Vec<Wanting>) = replica.node.read(|state| {
-        let waiting = if let Parent::Pool(pool) = parent {
-            state.copy_waiters(pool).collect()
-        } else {
-            let scope = access::caller().scope(state);
-            state.pools().filter(|pool| scope.covers(&pool.id)).flat_map(|pool| state.copy_waiters(&pool.id)).collect()
-        };
-        (state.revision(), waiting)
+async fn copy_queues(replica: &Replica, parent: &Parent) -> QueueCopy {
+    // Copying a long queue holds up all writes for milliseconds, so look for an existing copy first.
+    let (revision, ids): (_, Vec<_>) = replica.node.read(|state| {
+        (state.revision(), listed_pools(state, parent).into_iter().flat_map(|pool| state.waiter_ids(pool)).collect())
     });
+    if let Some(copy) = replica.pages.find_queue(revision, &ids) {
+        return copy;
+    }
 
-    process_queue(waiting.len(), || {
+    let copy = || {
+        let (revision, mut waiting): (_, Vec<Wanting>) = replica.node.read(|state| {
+            let waiting = listed_pools(state, parent).into_iter().flat_map(|pool| state.copy_waiters(pool));
+            (state.revision(), waiting.collect())
+        });
+        let ids = waiting.iter().map(|(waiter, _)| waiter.id).collect();
+
         waiting.sort_by(|(a, _), (b, _)| (&a.pool, a.rank, a.id).cmp(&(&b.pool, b.rank, b.id)));
-        QueueCopy { revision, waiting: replica.pages.share_waiters(waiting) }
-    })
+        waiting.shrink_to_fit();
+        QueueCopy { revision, ids, waiting: Arc::new(waiting) }
+    };
+    process_queue(replica, ids.len(), copy).await
+}
+
+fn listed_pools<'a>(state: &'a State, parent: &'a Parent) -> Vec<&'a PoolId> {
+    if let Parent::Pool(pool) = parent {
+        return vec![pool];
+    }
+
+    let scope = access::caller().scope(state);
+    state.pools().map(|pool| &pool.id).filter(|pool| scope.covers(pool)).collect()
 }
 
 /// Runs `work` on a queue of `length` waiters. For a long queue, other calls continue on another thread meanwhile.
-fn process_queue<T>(length: usize, work: impl FnOnce() -> T) -> T {
-    if length < LONG_QUEUE { work() } else { run_blocking(work) }
+async fn process_queue<T>(replica: &Replica, length: usize, work: impl FnOnce() -> T) -> T {
+    if length < LONG_QUEUE {
+        return work();
+    }
+
+    let _thread = replica.pages.queue_threads.acquire().await;
+    run_blocking(work)
 }
 
 /// Adds up to `size` of the acquires in `waiting` to a page, starting at the index `first`. If `job` is not empty, only
@@ -139,15 +165,16 @@ fn fill_page(
 /// the idle hosts that could be removed.
 pub(super) async fn add_capacity_stats(replica: &Replica, pool: &PoolId, stats: &mut v1::PoolStats) {
     let _turn = replica.access.read_turn().await;
-    let queue = copy_queues(replica, &Parent::Pool(pool.clone())).waiting;
+    let queue = copy_queues(replica, &Parent::Pool(pool.clone())).await.waiting;
     let node = &replica.node;
     let (outlook, mut teams, hosts, now) =
         node.read(|state| (state.outlook(pool), state.teams_of(pool), state.idle_hosts(pool), node.log_time(state)));
 
-    process_queue(queue.len(), || {
+    process_queue(replica, queue.len(), || {
         outlook.count_waiting(&queue, &mut teams);
         stats.teams = team_stats_to_proto(teams, now);
         stats.shortages = outlook.short(&outlook.within_limits(&queue)).into_iter().map(shortage_to_proto).collect();
-    });
+    })
+    .await;
     stats.idle_hosts = idle_hosts_to_proto(hosts, now);
 }
