@@ -187,11 +187,16 @@ pub(crate) enum WorkerCommand {
     Release(WorkerOperationArgs),
     /// Confirm that nobody uses a lease-only worker any more, so that its cleaning stops waiting for the former holder.
     /// With --pool, --host or --selector, only waiting workers are affected
-    #[command(
-        mut_group("which", |group| group.arg("pool")),
-        mut_arg("pool", |pool| pool.help("Select all waiting workers in this pool"))
-    )]
+    // This replaces the derived closure, because the arguments can only be changed after they have been defined.
+    #[command(defer(define_confirm_stopped_args))]
     ConfirmStopped(WorkerOperationArgs),
+}
+
+/// Defines the arguments of `worker confirm-stopped`, for which `--pool` is enough to select workers.
+fn define_confirm_stopped_args(command: clap::Command) -> clap::Command {
+    WorkerOperationArgs::augment_args(command)
+        .mut_group("which", |group| group.arg("pool"))
+        .mut_arg("pool", |pool| pool.help("Select all waiting workers in this pool"))
 }
 
 #[derive(Debug, Args)]
