@@ -18,6 +18,7 @@ mod probe;
 mod requirements;
 mod run;
 mod run_summaries;
+mod series;
 mod shrink;
 mod soak;
 mod test_all;

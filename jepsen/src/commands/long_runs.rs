@@ -16,7 +16,6 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::ValueEnum as _;
@@ -24,15 +23,11 @@ use clap::ValueEnum as _;
 use super::MAX_FAULT_SECONDS;
 use super::build_id::BuildId;
 use super::run_summaries::{self, Row, RunOptions};
+use super::series::{self, MAX_INCONCLUSIVE_RUNS, Preset, Series};
 use crate::checker::verdict::Validity;
-use crate::cluster::executable;
 use crate::plan::faults::Family;
 use crate::plan::options::Workload;
 use crate::plan::{schedule, value_name};
-
-/// The number of consecutive runs without a verdict after which a family is abandoned, because the machine evidently
-/// cannot handle it.
-const MAX_INCONCLUSIVE_RUNS: usize = 3;
 
 /// The options of the `hours` command.
 pub(crate) struct Options {
@@ -76,19 +71,10 @@ impl FromStr for Goal {
     }
 }
 
-/// One run that counts toward a goal.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct PlannedRun {
-    family: String,
-    seed: u64,
-    faults_for: u64,
-}
-
-impl PlannedRun {
-    /// Returns the name of the run's directory.
-    fn name(&self) -> String {
-        format!("{}-{}", self.family.replace(',', "+"), self.seed)
-    }
+/// Returns the options of a run that counts toward a goal.
+fn planned_run(family: &str, seed: u64, faults_for: u64) -> RunOptions {
+    let name = format!("{}-{seed}", family.replace(',', "+"));
+    RunOptions { name, family: family.to_owned(), seed, replicas: 3, workload: Workload::Mixed, faults_for }
 }
 
 /// The goals, along with the finished and in-progress runs.
@@ -96,40 +82,28 @@ struct Plan {
     goals: Vec<Goal>,
     seed: u64,
     rows: Vec<Row>,
-    in_progress: Vec<PlannedRun>,
+    in_progress: Vec<RunOptions>,
     /// The number of consecutive runs without a verdict, by family.
     failures: BTreeMap<String, usize>,
 }
 
 /// Performs the missing runs and prints all results. The verdict is invalid if any run was invalid.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
-    let remuda = executable(options.remuda.clone())?;
     let upgrades = |goal: &Goal| goal.family.split(',').any(|name| name == value_name(Family::Upgrade));
     let earlier = std::env::var_os("REMUDA_EARLIER").is_some();
     ensure!(earlier || !options.goals.iter().any(upgrades), "set REMUDA_EARLIER to the `remuda` of an earlier release");
-    let store = std::path::absolute(&options.store)?;
-    std::fs::create_dir_all(&store)?;
-    let build = BuildId::of(&remuda)?;
-    let plan = Plan::new(options, stored_rows(&store, &build)?);
-    let plan = side_by_side(plan, options.side_by_side, &store, |part, directory| {
-        let run_options = RunOptions {
-            remuda: Some(&remuda),
-            family: part.family.clone(),
-            seed: part.seed,
-            replicas: 3,
-            workload: Workload::Mixed,
-            faults_for: part.faults_for,
-            at_a_time: options.side_by_side,
-        };
-        run_summaries::run(&run_options, directory, &build)
-    })?;
+
+    let series = Series::open(options.remuda.clone(), &options.store)?;
+    let plan = Plan::new(options, stored_rows(&series.store, &series.build)?);
+    let plan = series.run(plan, options.side_by_side)?;
+
     print!("{}", plan.table());
     Ok(plan.verdict())
 }
 
 /// Reads the results in `store`. Fails if any of them is from another executable.
 fn stored_rows(store: &Path, build: &BuildId) -> Result<Vec<Row>> {
-    let rows: Vec<Row> = run_summaries::read(&store.join("rows.jsonl"))?;
+    let rows = series::stored_rows(store)?;
     ensure!(
         rows.iter().all(|row| row.build == *build),
         "{} has results of another executable; use a separate --store for each build",
@@ -138,50 +112,41 @@ fn stored_rows(store: &Path, build: &BuildId) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Executes the plan's runs on `count` threads until none is left.
-fn side_by_side(
-    plan: Plan,
-    count: u64,
-    store: &Path,
-    run: impl Fn(&PlannedRun, &Path) -> Result<Row> + Sync,
-) -> Result<Plan> {
-    let plan = Mutex::new(plan);
-    let work = || -> Result<()> {
-        loop {
-            let Some(part) = lock(&plan).next_run() else { return Ok(()) };
-            eprintln!("{}: {} s of faults", part.name(), part.faults_for);
-            let directory = store.join(part.name());
-            // This thread must outlive the run, because the parent-death signal is tied to the spawning thread.
-            let row = run(&part, &directory)?;
-            eprintln!("{}: {} in {:.0} s {}", part.name(), row.verdict(), row.seconds, row.because.join("; "));
-
-            if row.validity == Some(Validity::Valid) {
-                std::fs::remove_dir_all(&directory)?;
-            } else {
-                eprintln!("{}: kept in {}", part.name(), directory.display());
-            }
-
-            let mut plan = lock(&plan);
-            run_summaries::add(&store.join("rows.jsonl"), &row)?;
-            plan.record_result(&part, row);
-            std::fs::write(store.join("table.md"), plan.table())?;
+impl Preset for Plan {
+    /// Plans the next run, for the goal with the most time left. Returns `None` if no reachable goal needs one.
+    fn next_run(&mut self) -> Option<RunOptions> {
+        let given_up =
+            |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= MAX_INCONCLUSIVE_RUNS);
+        let goals = self.goals.iter().filter(|goal| !given_up(goal));
+        let (left, goal) = goals.map(|goal| (self.remaining_seconds(goal), goal)).max_by_key(|(left, _)| *left)?;
+        if left == 0 {
+            return None;
         }
-    };
+        let family = goal.family.clone();
+        let had = self.rows.iter().filter(|row| row.family == family).map(|row| row.seed);
+        let has = self.in_progress.iter().filter(|part| part.family == family).map(|part| part.seed);
+        let taken: Vec<u64> = had.chain(has).collect();
+        let seed = (self.seed..).find(|seed| !taken.contains(seed))?;
+        let part = planned_run(&family, seed, left.min(MAX_FAULT_SECONDS));
+        self.in_progress.push(part.clone());
+        Some(part)
+    }
 
-    std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..count).map(|_| scope.spawn(work)).collect();
-        // Wait for all threads, even if one fails.
-        let ends: Vec<Result<()>> = workers
-            .into_iter()
-            .map(|worker| worker.join().unwrap_or_else(|_| Err(anyhow!("a thread that supervised a run panicked"))))
-            .collect();
-        ends.into_iter().collect::<Result<()>>()
-    })?;
-    Ok(plan.into_inner().unwrap_or_else(PoisonError::into_inner))
-}
+    fn record(&mut self, row: Row, directory: &Path) -> Result<()> {
+        if row.validity == Some(Validity::Valid) {
+            std::fs::remove_dir_all(directory)?;
+        } else {
+            eprintln!("kept in {}", directory.display());
+        }
 
-fn lock(plan: &Mutex<Plan>) -> MutexGuard<'_, Plan> {
-    plan.lock().unwrap_or_else(PoisonError::into_inner)
+        let failures = self.failures.entry(row.family.clone()).or_default();
+        let has_verdict = matches!(row.validity, Some(Validity::Valid | Validity::Invalid));
+        *failures = if has_verdict { 0 } else { *failures + 1 };
+
+        self.in_progress.retain(|run| run.family != row.family || run.seed != row.seed);
+        self.rows.push(row);
+        Ok(std::fs::write(directory.with_file_name("table.md"), self.table())?)
+    }
 }
 
 impl Plan {
@@ -204,34 +169,6 @@ impl Plan {
         let in_progress = self.in_progress.iter().filter(|part| part.family == goal.family);
         goal.seconds
             .saturating_sub(self.completed_seconds(&goal.family) + in_progress.map(|part| part.faults_for).sum::<u64>())
-    }
-
-    /// Plans the next run, for the goal with the most time left. Returns `None` if no reachable goal needs one.
-    fn next_run(&mut self) -> Option<PlannedRun> {
-        let given_up =
-            |goal: &&Goal| self.failures.get(&goal.family).is_some_and(|failures| *failures >= MAX_INCONCLUSIVE_RUNS);
-        let goals = self.goals.iter().filter(|goal| !given_up(goal));
-        let (left, goal) = goals.map(|goal| (self.remaining_seconds(goal), goal)).max_by_key(|(left, _)| *left)?;
-        if left == 0 {
-            return None;
-        }
-        let family = goal.family.clone();
-        let had = self.rows.iter().filter(|row| row.family == family).map(|row| row.seed);
-        let has = self.in_progress.iter().filter(|part| part.family == family).map(|part| part.seed);
-        let taken: Vec<u64> = had.chain(has).collect();
-        let seed = (self.seed..).find(|seed| !taken.contains(seed))?;
-        let part = PlannedRun { family, seed, faults_for: left.min(MAX_FAULT_SECONDS) };
-        self.in_progress.push(part.clone());
-        Some(part)
-    }
-
-    /// Records the result of a run.
-    fn record_result(&mut self, part: &PlannedRun, row: Row) {
-        self.in_progress.retain(|other| other != part);
-        let failures = self.failures.entry(part.family.clone()).or_default();
-        let judged = matches!(row.validity, Some(Validity::Valid | Validity::Invalid));
-        *failures = if judged { 0 } else { *failures + 1 };
-        self.rows.push(row);
     }
 
     /// Returns the overall verdict: invalid if any run was, otherwise unknown until every goal is reached.
@@ -273,7 +210,7 @@ mod tests {
         Options { remuda: None, store: PathBuf::new(), seed: 5, side_by_side: 3, goals }
     }
 
-    fn row(part: &PlannedRun, validity: Option<Validity>) -> Row {
+    fn row(part: &RunOptions, validity: Option<Validity>) -> Row {
         Row {
             family: part.family.clone(),
             seed: part.seed,
@@ -292,7 +229,7 @@ mod tests {
     }
 
     /// Creates a fake run directory and returns the run's row.
-    fn ended(part: &PlannedRun, directory: &Path, validity: Option<Validity>) -> Result<Row> {
+    fn ended(part: &RunOptions, directory: &Path, validity: Option<Validity>) -> Result<Row> {
         std::fs::create_dir_all(directory)?;
         std::fs::write(directory.join("history.jsonl"), "")?;
         Ok(row(part, validity))
@@ -313,7 +250,7 @@ mod tests {
         let store = tempfile::tempdir().unwrap();
         let now = AtomicUsize::new(0);
         let most = AtomicUsize::new(0);
-        let run = |part: &PlannedRun, directory: &Path| {
+        let run = |part: &RunOptions, directory: &Path| {
             most.fetch_max(now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             // Wait for the other runs to start, with a timeout.
             for _ in 0..500 {
@@ -333,7 +270,7 @@ mod tests {
         };
 
         let plan =
-            side_by_side(Plan::new(&options(&["member=2", "restore=0.5"]), vec![]), 3, store.path(), run).unwrap();
+            series::drive(Plan::new(&options(&["member=2", "restore=0.5"]), vec![]), 3, store.path(), run).unwrap();
         assert_eq!(most.into_inner(), 3);
 
         let seeds = |family: &str| {
@@ -364,7 +301,7 @@ mod tests {
     fn resumes_with_missing_seeds() {
         let store = tempfile::tempdir().unwrap();
         let file = store.path().join("rows.jsonl");
-        let part = |seed| PlannedRun { family: "member".into(), seed, faults_for: 1_200 };
+        let part = |seed| planned_run("member", seed, 1_200);
         for seed in [5, 7] {
             run_summaries::add(&file, &row(&part(seed), Some(Validity::Valid))).unwrap();
         }
@@ -372,12 +309,12 @@ mod tests {
         let mut plan = Plan::new(&options, run_summaries::read(&file).unwrap());
         assert_eq!(plan.verdict(), Validity::Unknown, "the plan is not finished");
         assert_eq!(plan.next_run(), Some(part(6)));
-        assert_eq!(plan.next_run(), Some(PlannedRun { faults_for: 720, ..part(8) }));
+        assert_eq!(plan.next_run(), Some(RunOptions { faults_for: 720, ..part(8) }));
         assert_eq!(plan.next_run(), None);
         // Simulate another interruption before either run has finished.
         let again = Plan::new(&options, run_summaries::read(&file).unwrap());
-        let run = |part: &PlannedRun, directory: &Path| ended(part, directory, Some(Validity::Valid));
-        let plan = side_by_side(again, 1, store.path(), run).unwrap();
+        let run = |part: &RunOptions, directory: &Path| ended(part, directory, Some(Validity::Valid));
+        let plan = series::drive(again, 1, store.path(), run).unwrap();
         assert_eq!(plan.rows.iter().map(|row| row.seed).collect::<Vec<_>>(), [5, 7, 6, 8]);
         assert_eq!((plan.verdict(), run_summaries::read::<Row>(&file).unwrap()), (Validity::Valid, plan.rows));
     }
@@ -385,7 +322,7 @@ mod tests {
     #[test]
     fn does_not_resume_from_another_executable() {
         let store = tempfile::tempdir().unwrap();
-        let part = PlannedRun { family: "member".into(), seed: 5, faults_for: 1_200 };
+        let part = planned_run("member", 5, 1_200);
         run_summaries::add(&store.path().join("rows.jsonl"), &row(&part, Some(Validity::Valid))).unwrap();
         assert_eq!(stored_rows(store.path(), &BuildId::sample("a")).unwrap().len(), 1);
         assert!(stored_rows(store.path(), &BuildId::sample("b")).is_err());
@@ -394,12 +331,12 @@ mod tests {
     #[test]
     fn abandons_family_after_repeated_inconclusive_runs() {
         let store = tempfile::tempdir().unwrap();
-        let run = |part: &PlannedRun, directory: &Path| {
+        let run = |part: &RunOptions, directory: &Path| {
             let validity = if part.family == "member" { Validity::Unknown } else { Validity::Valid };
             ended(part, directory, Some(validity))
         };
         let plan = Plan::new(&options(&["member=1", "restore=1"]), vec![]);
-        let plan = side_by_side(plan, 1, store.path(), run).unwrap();
+        let plan = series::drive(plan, 1, store.path(), run).unwrap();
         let runs = |family: &str| plan.rows.iter().filter(|row| row.family == family).count();
         assert_eq!((runs("member"), runs("restore")), (MAX_INCONCLUSIVE_RUNS, 3));
         assert_eq!(plan.verdict(), Validity::Unknown);

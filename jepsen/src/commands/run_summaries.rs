@@ -23,9 +23,9 @@ const CLIENTS_MIN: u64 = 20;
 
 /// The parameters of one run in a series.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RunOptions<'a> {
-    /// The executable under test.
-    pub(crate) remuda: Option<&'a Path>,
+pub(crate) struct RunOptions {
+    /// The name of the run's directory.
+    pub(crate) name: String,
     /// The fault families to run, or an empty string for all.
     pub(crate) family: String,
     /// The run's random seed.
@@ -36,8 +36,6 @@ pub(crate) struct RunOptions<'a> {
     pub(crate) workload: Workload,
     /// The duration of the fault phase, in seconds.
     pub(crate) faults_for: u64,
-    /// The number of runs that share the machine, including this one.
-    pub(crate) at_a_time: u64,
 }
 
 /// The stored summary of one run.
@@ -85,29 +83,28 @@ pub(crate) fn add<T: Serialize>(file: &Path, row: &T) -> Result<()> {
     Ok(out.write_all(format!("{}\n", serde_json::to_string(row)?).as_bytes())?)
 }
 
-/// Executes one run in the directory `store`, which is emptied first, and returns its summary.
-pub(crate) fn run(options: &RunOptions<'_>, store: &Path, build: &BuildId) -> Result<Row> {
+/// Executes one run in the directory `store`, which is emptied first, and returns its summary. `at_a_time` is the
+/// number of runs that share the machine, including this one.
+pub(crate) fn run(options: &RunOptions, remuda: &Path, at_a_time: u64, store: &Path, build: &BuildId) -> Result<Row> {
     let mut args = vec!["test".to_owned()];
     let mut add_flag = |flag: &str, value: String| args.extend([flag.to_owned(), value]);
     add_flag("--seed", options.seed.to_string());
     add_flag("--replicas", options.replicas.to_string());
     add_flag("--faults-for", options.faults_for.to_string());
     // Divide the clients among concurrent runs, because an overloaded machine yields inconclusive results.
-    add_flag("--clients", (DEFAULT_CLIENTS / options.at_a_time).max(CLIENTS_MIN).to_string());
+    add_flag("--clients", (DEFAULT_CLIENTS / at_a_time).max(CLIENTS_MIN).to_string());
     add_flag("--workload", crate::plan::value_name(options.workload));
     if !options.family.is_empty() {
         add_flag("--family", options.family.clone());
     }
-    if let Some(remuda) = options.remuda {
-        add_flag(
-            "--remuda",
-            remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?.to_owned(),
-        );
-    }
+    add_flag(
+        "--remuda",
+        remuda.to_str().with_context(|| format!("the path {} is not valid UTF-8", remuda.display()))?.to_owned(),
+    );
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
 
     // Allow extra time, because faults can overrun their schedule, especially when runs share the machine.
-    let limit = Duration::from_secs(options.faults_for * (1 + options.at_a_time)) + RUN_OVERHEAD;
+    let limit = Duration::from_secs(options.faults_for * (1 + at_a_time)) + RUN_OVERHEAD;
     let ran = child_run::run(&args, store, "", limit)?;
 
     let mut row = Row { seconds: ran.seconds, ..Row::new(options, build) };
@@ -150,7 +147,7 @@ pub(crate) fn table(rows: &[Row]) -> String {
 
 impl Row {
     /// Creates the row of a run that has no results yet.
-    pub(crate) fn new(options: &RunOptions<'_>, build: &BuildId) -> Self {
+    pub(crate) fn new(options: &RunOptions, build: &BuildId) -> Self {
         Self {
             family: options.family.clone(),
             seed: options.seed,
@@ -169,7 +166,7 @@ impl Row {
     }
 
     /// Returns `true` if the row describes a run of `build` with these options.
-    pub(crate) fn is_of(&self, options: &RunOptions<'_>, build: &BuildId) -> bool {
+    pub(crate) fn is_of(&self, options: &RunOptions, build: &BuildId) -> bool {
         self.build == *build
             && self.family == options.family
             && self.seed == options.seed

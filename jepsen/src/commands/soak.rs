@@ -12,15 +12,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::ValueEnum as _;
 
-use super::build_id::BuildId;
-use super::run_summaries::{self, Row, RunOptions};
+use super::run_summaries::{Row, RunOptions};
+use super::series::{self, MAX_INCONCLUSIVE_RUNS, Preset, Series};
 use crate::checker::verdict::Validity;
-use crate::cluster::executable;
 use crate::plan::options::Workload;
 use crate::plan::value_name;
-
-/// The number of consecutive epochs without a verdict after which the soak is aborted.
-const MAX_INCONCLUSIVE_EPOCHS: usize = 3;
 
 /// The options of the `soak` command.
 pub(crate) struct Options {
@@ -40,57 +36,62 @@ pub(crate) struct Options {
 
 /// Runs the epochs and returns the worst verdict. Stops at the first invalid epoch and keeps its files.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
-    let remuda = executable(options.remuda.clone())?;
-    let store = std::path::absolute(&options.store)?;
-    std::fs::create_dir_all(&store)?;
-    let file = store.join("rows.jsonl");
-    let build = BuildId::of(&remuda)?;
+    let series = Series::open(options.remuda.clone(), &options.store)?;
 
-    let began = Instant::now();
-    let mut worst = Validity::Valid;
-    let mut failures = 0;
-    while began.elapsed() < Duration::from_secs(options.lasts) {
-        // Continue numbering after the epochs that are already in this store.
-        let number = run_summaries::read::<Row>(&file)?.len() as u64;
-        let asked = asked(options, &remuda, number);
-        eprintln!("epoch {number}: seed {}, {} replicas, {}", asked.seed, asked.replicas, value_name(asked.workload));
+    // Continue numbering after the epochs that are already in this store.
+    let number = series::stored_rows(&series.store)?.len() as u64;
+    let epochs = Epochs { options, began: Instant::now(), number, worst: Validity::Valid, inconclusive: 0 };
+    Ok(series.run(epochs, 1)?.worst)
+}
 
-        let directory = store.join("epoch");
-        let row = run_summaries::run(&asked, &directory, &build)?;
-        eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
+struct Epochs<'a> {
+    options: &'a Options,
+    began: Instant,
+    /// The number of the next epoch.
+    number: u64,
+    worst: Validity,
+    /// The number of consecutive epochs without a verdict.
+    inconclusive: usize,
+}
 
-        run_summaries::add(&file, &row)?;
-        append_table_row(&options.table, &row)?;
-        worst = worst.max(row.validity.unwrap_or(Validity::Unknown));
+impl Preset for Epochs<'_> {
+    fn next_run(&mut self) -> Option<RunOptions> {
+        let has_time = self.began.elapsed() < Duration::from_secs(self.options.lasts);
+        (has_time && self.worst != Validity::Invalid).then(|| epoch_options(self.options, self.number))
+    }
+
+    fn record(&mut self, row: Row, directory: &Path) -> Result<()> {
+        append_table_row(&self.options.table, &row)?;
+        self.number += 1;
+        self.worst = self.worst.max(row.validity.unwrap_or(Validity::Unknown));
+
         if row.validity == Some(Validity::Invalid) {
-            let kept = store.join(format!("broken-{}", row.seed));
-            std::fs::rename(&directory, &kept)?;
+            let kept = directory.with_file_name(format!("broken-{}", row.seed));
+            std::fs::rename(directory, &kept)?;
             eprintln!("kept in {}", kept.display());
-            break;
         }
 
-        failures = if row.validity.is_none() { failures + 1 } else { 0 };
+        self.inconclusive = if row.validity.is_none() { self.inconclusive + 1 } else { 0 };
         ensure!(
-            failures < MAX_INCONCLUSIVE_EPOCHS,
-            "{failures} epochs in a row had no verdict; {} has their output",
+            self.inconclusive < MAX_INCONCLUSIVE_RUNS,
+            "{MAX_INCONCLUSIVE_RUNS} epochs in a row had no verdict; {} has their output",
             directory.display()
         );
+        Ok(())
     }
-    Ok(worst)
 }
 
 /// Returns the parameters of the epoch with the given number.
-fn asked<'a>(options: &Options, remuda: &'a Path, number: u64) -> RunOptions<'a> {
+fn epoch_options(options: &Options, number: u64) -> RunOptions {
     let workloads = Workload::value_variants();
     RunOptions {
-        remuda: Some(remuda),
+        name: "epoch".to_owned(),
         family: String::new(),
         seed: options.seed + number,
         replicas: if number.is_multiple_of(2) { 3 } else { 5 },
         // Use each workload for two epochs, so that it runs with both cluster sizes.
         workload: workloads[usize::try_from(number / 2).unwrap_or(0) % workloads.len()],
         faults_for: options.epoch,
-        at_a_time: 1,
     }
 }
 
@@ -130,6 +131,8 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
+    use crate::commands::build_id::BuildId;
+    use crate::commands::run_summaries;
 
     #[test]
     fn a_soak_without_time_for_an_epoch_is_rejected() {
@@ -143,7 +146,7 @@ mod tests {
         let options =
             Options { remuda: None, store: PathBuf::new(), table: PathBuf::new(), seed: 10, lasts: 1, epoch: 60 };
         let epochs = 2 * Workload::value_variants().len();
-        let asked: Vec<_> = (0..epochs as u64).map(|number| asked(&options, Path::new("remuda"), number)).collect();
+        let asked: Vec<_> = (0..epochs as u64).map(|number| epoch_options(&options, number)).collect();
         let kinds: BTreeSet<(u64, String)> =
             asked.iter().map(|asked| (asked.replicas, value_name(asked.workload))).collect();
         assert_eq!(kinds.len(), epochs);

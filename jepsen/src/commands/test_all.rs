@@ -9,8 +9,8 @@ use anyhow::Result;
 
 use super::build_id::BuildId;
 use super::run_summaries::{self, Row, RunOptions};
+use super::series::{self, Preset, Series};
 use crate::checker::verdict::Validity;
-use crate::cluster::executable;
 use crate::plan::faults::Family;
 use crate::plan::options::Workload;
 use crate::plan::value_name;
@@ -35,44 +35,47 @@ pub(crate) struct Options {
 
 /// Runs the families that have no result yet, prints the result of each family, and returns the worst verdict.
 pub(crate) fn run(options: &Options) -> Result<Validity> {
-    let remuda = executable(options.remuda.clone())?;
-    let build = BuildId::of(&remuda)?;
-    let rows = resume(options, &build, |run_options, directory| {
-        run_summaries::run(&RunOptions { remuda: Some(&remuda), ..run_options.clone() }, directory, &build)
-    })?;
+    let series = Series::open(options.remuda.clone(), &options.store)?;
+    let rows = series.run(EachFamily::resume(options, &series.build)?, 1)?.rows;
+
     print!("{}", run_summaries::table(&rows));
     Ok(rows.iter().map(|row| row.validity.unwrap_or(Validity::Unknown)).max().unwrap_or(Validity::Unknown))
 }
 
-/// Returns one row per family. It comes from the store if possible, and otherwise from `run`, which is given the run's
-/// directory.
-fn resume(
-    options: &Options,
-    build: &BuildId,
-    mut run: impl FnMut(&RunOptions<'_>, &Path) -> Result<Row>,
-) -> Result<Vec<Row>> {
-    let Options { seed, replicas, workload, faults_for, .. } = *options;
-    let store = std::path::absolute(&options.store)?;
-    std::fs::create_dir_all(&store)?;
-    let file = store.join("rows.jsonl");
-    let stored: Vec<Row> = run_summaries::read(&file)?;
+/// Collects one result for each family, from the store if possible.
+struct EachFamily<'a> {
+    options: &'a Options,
+    build: &'a BuildId,
+    stored: Vec<Row>,
+    rows: Vec<Row>,
+}
 
-    let mut rows = Vec::new();
-    for family in options.families.iter().map(|family| value_name(*family)) {
-        let name = format!("{family}-{}-{replicas}-{seed}-{faults_for}s-{}", value_name(workload), build.digest);
-        let run_options = RunOptions { remuda: None, family, seed, replicas, workload, faults_for, at_a_time: 1 };
-        if let Some(row) = stored.iter().find(|row| row.validity.is_some() && row.is_of(&run_options, build)) {
-            rows.push(row.clone());
-            continue;
-        }
-
-        eprintln!("{}, seed {seed}, {replicas} replicas, {faults_for} s", run_options.family);
-        let row = run(&run_options, &store.join(name))?;
-        eprintln!("  {} in {:.0} s {}", row.verdict(), row.seconds, row.because.join("; "));
-        run_summaries::add(&file, &row)?;
-        rows.push(row);
+impl<'a> EachFamily<'a> {
+    fn resume(options: &'a Options, build: &'a BuildId) -> Result<Self> {
+        Ok(Self { options, build, stored: series::stored_rows(&options.store)?, rows: Vec::new() })
     }
-    Ok(rows)
+}
+
+impl Preset for EachFamily<'_> {
+    fn next_run(&mut self) -> Option<RunOptions> {
+        let Options { seed, replicas, workload, faults_for, .. } = *self.options;
+        loop {
+            let family = value_name(*self.options.families.get(self.rows.len())?);
+            let name =
+                format!("{family}-{}-{replicas}-{seed}-{faults_for}s-{}", value_name(workload), self.build.digest);
+            let run = RunOptions { name, family, seed, replicas, workload, faults_for };
+
+            match self.stored.iter().find(|row| row.validity.is_some() && row.is_of(&run, self.build)) {
+                Some(row) => self.rows.push(row.clone()),
+                None => return Some(run),
+            }
+        }
+    }
+
+    fn record(&mut self, row: Row, _directory: &Path) -> Result<()> {
+        self.rows.push(row);
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -97,8 +100,11 @@ mod tests {
     /// Returns the verdicts of an invocation in which every new run ends with `validity`.
     fn verdicts(options: &Options, digest: &str, validity: Option<Validity>) -> Vec<Option<Validity>> {
         let build = BuildId::sample(digest);
-        let rows = resume(options, &build, |run_options, _| Ok(Row { validity, ..Row::new(run_options, &build) }));
-        rows.unwrap().iter().map(|row| row.validity).collect()
+        let preset = EachFamily::resume(options, &build).unwrap();
+        let finished = series::drive(preset, 1, &options.store, |run_options, _| {
+            Ok(Row { validity, ..Row::new(run_options, &build) })
+        });
+        finished.unwrap().rows.iter().map(|row| row.validity).collect()
     }
 
     #[test]
