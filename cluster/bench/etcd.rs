@@ -16,12 +16,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use remuda_measure::{Arrival, Call, Load, Tally};
+use remuda_testbed::Fault;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
 use self::api::kv_client::KvClient;
 use crate::etcd_members::EtcdMembers;
-use crate::failover::{self, Fault};
+use crate::failover;
 use crate::figure::{Benchmark, CONNECTIONS, ROW_BYTES, System, measured};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::rows::Measurement;

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result};
-use rustix::process::{Pid, Signal, kill_process};
+use remuda_testbed::Fault;
 use tokio::task::JoinSet;
 
 use crate::rows::{Costs, Measurement};
@@ -21,15 +21,6 @@ const MAX_JITTER_MICROS: u32 = 100_000;
 /// How long to wait for a write to succeed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The way in which the leader fails.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fault {
-    /// The leader is killed with SIGKILL, so its connections close. The caller must restart it.
-    Crash,
-    /// The leader is stopped with SIGSTOP until the measurement ends. Its connections stay open, as when a host hangs.
-    Freeze,
-}
-
 /// Injects `fault` into the process `leader`, and measures the time until the next successful write.
 ///
 /// `write` receives the number of an attempt, and must send a write to one of the followers, alternating between them.
@@ -37,7 +28,6 @@ pub(crate) async fn measure<F>(fault: Fault, leader: u32, write: impl Fn(u32) ->
 where
     F: Future<Output = Result<()>> + Send + 'static,
 {
-    let leader = Pid::from_raw(leader.try_into()?).context("the leader has no process id")?;
     let jitter = SystemTime::now().duration_since(UNIX_EPOCH)?.subsec_micros() % MAX_JITTER_MICROS;
     let fault_at = Instant::now() + WARM_UP + Duration::from_micros(jitter.into());
     let mut attempts = 0..;
@@ -46,13 +36,9 @@ where
         attempt.await?.context("a write failed before the fault")?;
         tokio::time::sleep(WRITE_INTERVAL).await;
     }
-    let failed_at = Instant::now();
-    kill_process(leader, if fault == Fault::Crash { Signal::KILL } else { Signal::STOP })?;
-    let written = tokio::time::timeout(WRITE_TIMEOUT, first_success(attempts.map(write))).await;
-    let gap = failed_at.elapsed();
-    if fault == Fault::Freeze {
-        kill_process(leader, Signal::CONT)?;
-    }
+
+    let recovery = tokio::time::timeout(WRITE_TIMEOUT, first_success(attempts.map(write)));
+    let (gap, written) = fault.time(leader, recovery).await?;
     written.context("no write succeeded after the fault")?;
     let costs = Costs { gap_us: Some(gap.as_secs_f64() * 1e6), ..Costs::default() };
     Ok(Measurement { per_second: 0.0, p50_us: 0, p99_us: 0, failed: 0, costs })

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, ValueEnum};
-use rustix::process::{Pid, Signal, kill_process};
+use remuda_testbed::Fault;
 use serde_json::Value;
 
 use crate::replicas::{Replicas, number};
@@ -123,10 +123,10 @@ impl Setup<'_> {
                 Ok(sizes?.concat())
             }
             Scenario::Labels => [1, hosts].into_iter().map(|labels| self.measure_acquires(hosts, labels)).collect(),
-            Scenario::Failover => [("killed", Signal::KILL), ("frozen", Signal::STOP)]
+            Scenario::Failover => [("killed", Fault::Crash), ("frozen", Fault::Freeze)]
                 .into_iter()
-                .map(|(fault, signal)| {
-                    let ended = self.count_ended_sessions(hosts, signal)?;
+                .map(|(fault, fault)| {
+                    let ended = self.count_ended_sessions(hosts, fault)?;
                     Ok((format!("Sessions of {hosts} hosts that end when the leader is {fault}"), ended.to_string()))
                 })
                 .collect(),
@@ -186,15 +186,15 @@ impl Setup<'_> {
         })
     }
 
-    /// Sends `signal` to the leader of an idle fleet, and returns how many agents have had to open another session.
-    fn count_ended_sessions(&self, hosts: u32, signal: Signal) -> Result<u64> {
+    /// Injects `fault` into the leader of an idle fleet, and returns how many agents have had to open another session.
+    fn count_ended_sessions(&self, hosts: u32, fault: Fault) -> Result<u64> {
         self.with_replicas(|replicas| {
             let leader = replicas.wait_for_leader()?;
-            let leader = Pid::from_raw(replicas.processes()[leader].try_into()?).context("a process has an id")?;
+            let leader = replicas.processes()[leader];
             let duration = format!("{}s", TIME_AFTER_FAULT.as_secs());
             let report = self.simulate(replicas, hosts, &["idle", "--duration", &duration], |line| {
                 if line.starts_with("idle with ") {
-                    kill_process(leader, signal).expect("the leader is a child of this process");
+                    fault.inject(leader).expect("the leader is a child of this process");
                 }
             })?;
             let sessions = number(&report["verdict"]["sessions"]).context("the report has no count of sessions")?;

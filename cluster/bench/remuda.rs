@@ -22,13 +22,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use procfs::process::Process;
+use remuda_testbed::Fault;
 use remuda_wire::v1;
 use remuda_wire::v1::pool_service_client::PoolServiceClient;
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
-use crate::failover::{self, Fault};
+use crate::failover;
 use crate::figure::{Benchmark, CONNECTIONS, System};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::replicas::Replicas;
@@ -70,8 +70,8 @@ impl System for Remuda {
             Benchmark::Change => "acquire",
             Benchmark::Cycle => "cycle",
             Benchmark::Read => "get",
-            Benchmark::Failover => return failover_under_load(&mut replicas, Signal::KILL),
-            Benchmark::ClientFreeze => return failover_under_load(&mut replicas, Signal::STOP),
+            Benchmark::Failover => return failover_under_load(&mut replicas, Fault::Crash),
+            Benchmark::ClientFreeze => return failover_under_load(&mut replicas, Fault::Freeze),
             Benchmark::Crash => return measure_failover(&mut replicas, Fault::Crash),
             Benchmark::Freeze => return measure_failover(&mut replicas, Fault::Freeze),
             Benchmark::Connection => return connection(&replicas, clients, time),
@@ -145,15 +145,15 @@ fn measure_failover(replicas: &mut Replicas, fault: Fault) -> Result<Measurement
     Ok(measured)
 }
 
-/// Measures the slowest acquire of Remuda's own client when the leader gets `signal`. The leader is restarted
+/// Measures the slowest acquire of Remuda's own client when the leader fails. The leader is restarted
 /// afterward.
-fn failover_under_load(replicas: &mut Replicas, signal: Signal) -> Result<Measurement> {
+fn failover_under_load(replicas: &mut Replicas, fault: Fault) -> Result<Measurement> {
     let leader = replicas.wait_until_caught_up()?;
-    let process = Pid::from_raw(i32::try_from(replicas.processes()[leader])?).context("a process has an id")?;
+    let process = replicas.processes()[leader];
     let (report, killed) = run_load(replicas, &FAILOVER_ARGS, |_| {
         thread::spawn(move || {
             thread::sleep(KILL_DELAY);
-            kill_process(process, signal)
+            fault.inject(process)
         })
     })?;
     killed.join().expect("killing does not panic")?;

@@ -7,6 +7,7 @@
 pub mod child;
 mod dev;
 mod directory;
+mod failover;
 mod failpoints;
 pub mod http;
 mod links;
@@ -20,6 +21,7 @@ pub mod wait;
 
 pub use dev::Dev;
 pub use directory::{Directory, log_tail};
+pub use failover::Fault;
 pub use links::{Flow, Links};
 pub use ports::Ports;
 pub use process::Process;

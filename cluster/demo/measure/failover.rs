@@ -6,12 +6,12 @@
 //! library.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use remuda_client::wire::v1;
 use remuda_client::{Acquire, Client};
-use rustix::process::{Pid, Signal, kill_process};
+use remuda_testbed::Fault;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -32,16 +32,6 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the measured acquire may wait for a worker.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The fault to inject into the leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fault {
-    /// The leader is killed with SIGKILL, and `remuda dev` restarts it a second later.
-    Crash,
-    /// The leader is stopped with SIGSTOP. Its connections stay open but nothing responds, as when a host hangs or
-    /// vanishes.
-    Hang,
-}
-
 struct Options {
     kills: usize,
     faults: Vec<Fault>,
@@ -53,7 +43,7 @@ struct Options {
 
 impl Options {
     fn parse(arguments: &[&str]) -> Result<Self> {
-        let mut options = Self { kills: 30, faults: vec![Fault::Crash, Fault::Hang], rate: 50, earlier: None };
+        let mut options = Self { kills: 30, faults: vec![Fault::Crash, Fault::Freeze], rate: 50, earlier: None };
         let invalid = |option: &str| format!("{option} must be a positive whole number");
         for option in arguments.chunks(2) {
             match *option {
@@ -65,7 +55,7 @@ impl Options {
                     options.rate = value.parse().ok().filter(|rate| *rate > 0).with_context(|| invalid("--rate"))?;
                 }
                 ["--fault", "crash"] => options.faults = vec![Fault::Crash],
-                ["--fault", "hang"] => options.faults = vec![Fault::Hang],
+                ["--fault", "hang"] => options.faults = vec![Fault::Freeze],
                 ["--earlier", directory] => options.earlier = Some(std::path::absolute(directory)?),
                 _ => bail!("cannot use {:?}\n{USAGE}", option.join(" ")),
             }
@@ -124,7 +114,7 @@ pub(crate) fn measure(arguments: &[&str]) -> Result<bool> {
         }
         match fault {
             Fault::Crash => println!("from kill -9 of the leader to the next successful acquire"),
-            Fault::Hang => println!("from kill -STOP of the leader to the next successful acquire"),
+            Fault::Freeze => println!("from kill -STOP of the leader to the next successful acquire"),
         }
         for (subject, samples) in subjects.iter().zip(&samples) {
             print_summary(&subject.name, samples);
@@ -208,21 +198,15 @@ async fn under_load<T>(client: &Client, rate: u32, work: impl Future<Output = T>
 }
 
 /// Returns the process id of the leader.
-pub(crate) fn leader_process(cluster: &Cluster) -> Result<Pid> {
-    let leader = cluster.replica(&cluster.leader(SETTLE_TIMEOUT)?)?;
-    i32::try_from(leader.pid).ok().and_then(Pid::from_raw).context("the leader has an invalid process id")
+pub(crate) fn leader_process(cluster: &Cluster) -> Result<u32> {
+    Ok(cluster.replica(&cluster.leader(SETTLE_TIMEOUT)?)?.pid)
 }
 
 /// Injects the fault and acquires a worker. Returns how long that took, after undoing a hang and returning the worker.
-pub(crate) async fn acquire_after(fault: Fault, leader: Pid, client: &Client) -> Result<Duration> {
+pub(crate) async fn acquire_after(fault: Fault, leader: u32, client: &Client) -> Result<Duration> {
     let acquire = Acquire::new("pools/default", "after-fault".parse()?).wait(ACQUIRE_TIMEOUT);
-    let started = Instant::now();
-    kill_process(leader, if fault == Fault::Crash { Signal::KILL } else { Signal::STOP })?;
-    let lease = client.acquire(&acquire).await;
-    let gap = started.elapsed();
-    if fault == Fault::Hang {
-        kill_process(leader, Signal::CONT)?;
-    }
+    let (gap, lease) = fault.time(leader, client.acquire(&acquire)).await?;
+
     let lease = lease?;
     client.return_worker_to_pool(lease.worker(), lease.job()).await?;
     Ok(gap)

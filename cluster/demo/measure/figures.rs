@@ -10,10 +10,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use procfs::CurrentSI as _;
 use remuda_client::Client;
+use remuda_testbed::Fault;
 use tokio::runtime::Runtime;
 
-use super::failover::{self, Fault};
-use super::{load, logs, rest};
+use super::{failover, load, logs, rest};
 use crate::answers::{PoolStats, one};
 use crate::cluster::{Cluster, beside_me};
 
