@@ -71,7 +71,7 @@ pub const REQUEST_TIME_AGE_MAX: Millis = Millis::secs(30);
 pub const REQUEST_LINGER: Millis = Millis::secs(60);
 /// The maximum number of unacknowledged responses stored for the retries of one client library instance.
 pub const OUTCOMES_PER_CLIENT_MAX: usize = 4_096;
-/// The maximum number of responses that the cluster stores to answer retries. Each takes 64 bytes.
+/// The maximum number of responses that the cluster stores to answer retries.
 pub const OUTCOMES_MAX: usize = if cfg!(test) { 5_000 } else { 1_000_000 };
 /// The grace period for which deadlines, such as lease expiries, are not enforced after an election or a loss of
 /// quorum.
