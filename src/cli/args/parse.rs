@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _};
 use remuda_daemon::escape;
 
@@ -29,15 +28,14 @@ pub(crate) fn parse() -> Result<Cli, ExitCode> {
     }
     let argv: Vec<OsString> = std::env::args_os().collect();
     let mut command = ignore_empty_env(help::adapt_help_to_args(Cli::command(), &argv));
-    let matches = command.try_get_matches_from_mut(&argv);
-    let matches = matches.or_else(|error| match error.kind() {
-        ErrorKind::UnknownArgument | ErrorKind::MissingRequiredArgument => {
-            parse_ssh_style_exec(&mut command, &argv).ok_or(error)
-        }
-        _ => Err(error),
-    });
+    let matches = match_arguments(&mut command, &argv);
     let cli = matches.and_then(|matches| Cli::from_matches(&matches).map_err(|error| error.format(&mut command)));
     cli.map_err(|error| report_clap_error(&error))
+}
+
+fn match_arguments(command: &mut clap::Command, argv: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    // A remote command's flag can cause any kind of error. With `df -h`, it even looks like a request for help.
+    command.try_get_matches_from_mut(argv).or_else(|error| parse_ssh_style_exec(command, argv).ok_or(error))
 }
 
 /// Parses `exec WORKER CMD ARGUMENT...` without a `--` before CMD, which is how `rsync -e` invokes an ssh-like program.
@@ -47,7 +45,7 @@ fn parse_ssh_style_exec(command: &mut clap::Command, argv: &[OsString]) -> Optio
     }
     let exec = argv.iter().position(|word| word == "exec")?;
     // The command starts after the worker, which may itself follow a few options.
-    let is_program = |index: &usize| !argv[*index].as_encoded_bytes().starts_with(b"-");
+    let is_program = |index: &usize| argv[*index] != "." && !argv[*index].as_encoded_bytes().starts_with(b"-");
     (exec + 2..argv.len()).take(MAX_ARGS_BEFORE_COMMAND).filter(is_program).find_map(|index| {
         let argv = argv[..index].iter().cloned().chain([OsString::from("--")]).chain(argv[index..].iter().cloned());
         let matches = command.try_get_matches_from_mut(argv).ok()?;
@@ -95,7 +93,7 @@ mod tests {
         let exec = |line: &str| {
             let argv: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let mut command = Cli::command();
-            let matches = parse_ssh_style_exec(&mut command, &argv)?;
+            let matches = match_arguments(&mut command, &argv).ok()?;
             let Cli { command: crate::args::Command::Exec(exec), .. } = Cli::from_matches(&matches).ok()? else {
                 return None;
             };
@@ -104,6 +102,13 @@ mod tests {
         let found = |worker: &str, command: &str| Some((worker.to_owned(), command.to_owned()));
         assert_eq!(exec("remuda exec w rsync --server -re.L . dir"), found("w", "rsync --server -re.L . dir"));
         assert_eq!(exec("remuda exec --env A=b -n w ls -l"), found("w", "ls -l"));
+        for command in ["df -h", "make --help", "ps -o pid", "ls -t -t"] {
+            assert_eq!(exec(&format!("remuda exec w {command}")), found("w", command));
+        }
+
+        for help in ["remuda exec w -h", "remuda exec w . --help", "remuda exec w --env A=b -h"] {
+            assert_eq!(exec(help), None, "{help}");
+        }
         for none in ["remuda exec", "remuda exec w --nosuch", "remuda exec --nosuch w ls", "remuda pool get exec a b"] {
             assert_eq!(exec(none), None, "{none}");
         }
