@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 use remuda_measure::{LoadResult, Tally};
+use remuda_testbed::Fault;
 
-use crate::failover::Fault;
 use crate::processor::CpuMeter;
 use crate::rows::{Costs, Measurement, Slot};
 

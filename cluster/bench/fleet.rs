@@ -125,9 +125,9 @@ impl Setup<'_> {
             Scenario::Labels => [1, hosts].into_iter().map(|labels| self.measure_acquires(hosts, labels)).collect(),
             Scenario::Failover => [("killed", Fault::Crash), ("frozen", Fault::Freeze)]
                 .into_iter()
-                .map(|(fault, fault)| {
+                .map(|(name, fault)| {
                     let ended = self.count_ended_sessions(hosts, fault)?;
-                    Ok((format!("Sessions of {hosts} hosts that end when the leader is {fault}"), ended.to_string()))
+                    Ok((format!("Sessions of {hosts} hosts that end when the leader is {name}"), ended.to_string()))
                 })
                 .collect(),
             Scenario::Restart => self.with_replicas(clients::busiest_share_after_restart),
