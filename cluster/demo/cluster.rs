@@ -48,6 +48,8 @@ pub(crate) struct Cli {
     pub(crate) remuda: PathBuf,
     /// Client endpoints of the replicas, comma-separated.
     pub(crate) endpoints: String,
+    /// The directory for the records of leases and jobs, which would otherwise remain in the user's home.
+    pub(crate) state_home: PathBuf,
 }
 
 impl Cli {
@@ -55,6 +57,7 @@ impl Cli {
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.remuda);
         command.args(args).env("REMUDA_ENDPOINTS", &self.endpoints).stdin(Stdio::null());
+        command.env("XDG_STATE_HOME", &self.state_home);
         command
     }
 
@@ -100,7 +103,7 @@ impl Cluster {
 
         let began = Instant::now();
         let dev = Dev::start(command, directory, &["--replicas", "3", "--workers", &workers.to_string()])?;
-        let cli = Cli { remuda, endpoints: dev.endpoints.join(",") };
+        let cli = Cli { remuda, endpoints: dev.endpoints.join(","), state_home: directory.join("state") };
         Ok(Self { cli, dev, data: directory.join("dev"), ready_after: began.elapsed() })
     }
 

@@ -69,7 +69,7 @@ pub(crate) fn run(earlier: &str) -> Result<bool> {
     let current = Release(remuda.parent().context("an executable has a folder")?.to_owned());
     let temp = crate::measure::figures::temp_dir()?;
     let mut deployment = Deployment::new(temp.path())?;
-    let cli = Cli { remuda, endpoints: deployment.endpoints().join(",") };
+    let cli = Cli { remuda, endpoints: deployment.endpoints().join(","), state_home: temp.path().join("state") };
 
     heading("Three replicas and two agents of an earlier release");
     start(&cli, &mut deployment, &earlier, temp.path())?;
