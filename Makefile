@@ -43,10 +43,7 @@ check:
 	src/server/console/check
 	cluster/monitoring/check
 	.ci/python-tests
-	@# The internal libraries have `doc = false`, so their comments are only checked when they are selected explicitly. With the
-	@# variables that `cargo clippy` sets, Cargo reuses its results instead of checking every crate again.
-	RUSTC_WORKSPACE_WRAPPER="$$(rustc --print sysroot)/bin/clippy-driver" CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
-	  RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --document-private-items --lib --bin 'remuda-*'
+	$(MAKE) check-docs
 
 ## List the targets
 help:
@@ -59,6 +56,14 @@ help:
 fix:
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+
+## Check the doc comments and the list of public paths (UPDATE_GOLDENFILES=1 rewrites it)
+check-docs:
+	@# The internal libraries have `doc = false`, so their comments are only checked when they are selected explicitly. With the
+	@# variables that `cargo clippy` sets, Cargo reuses its results instead of checking every crate again.
+	RUSTC_WORKSPACE_WRAPPER="$$(rustc --print sysroot)/bin/clippy-driver" CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
+	  RUSTDOC="$$PWD/.ci/api/rustdoc" RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --document-private-items --lib --bin 'remuda-*'
+	python3 -B .ci/api/surface.py "$(TARGET)/doc"
 
 ## Check that the released items of all crates keep their paths and signatures
 check-api:
@@ -324,7 +329,7 @@ jobs: bench-jobs
 projects: bench-projects
 speed: bench-delete
 
-.PHONY: demo test test-integration test-long test-chaos check check-api check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
+.PHONY: demo test test-integration test-long test-chaos check check-docs check-api check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
   test-cleanup test-console test-runners test-roots test-release test-package test-containers test-kubernetes test-deployments \
   test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants bench bench-returns bench-growth bench-jobs \
   bench-hosts bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \

@@ -34,6 +34,7 @@ def document(source: Path) -> Path:
         "CARGO_TARGET_DIR": str(TARGET),
         "CARGO_INCREMENTAL": "0",
         "RUSTDOC": str(HERE / "rustdoc"),
+        "RUSTDOCFLAGS": "--cap-lints allow",
     }
     # All commits share the compiled dependencies. Their own crates have the same names, so Cargo could confuse them.
     for command in ("clean --quiet --doc", "clean --quiet --workspace", "doc --workspace --lib --no-deps"):

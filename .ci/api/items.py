@@ -104,5 +104,14 @@ class Workspace:
         return globbed | named
 
     def items(self, parent: Item, ids: list[int | None]) -> Iterator[Item]:
-        """Yield the children of `parent` that have these ids. `None` stands for a private field, which is skipped."""
-        return (self.item(parent.crate, item_id) for item_id in ids if item_id is not None)
+        """Yield the public children of `parent` that have these ids. `None` stands for a private field."""
+        index = self._crates[parent.crate]["index"]
+        for item_id in ids:
+            # Variants, trait items and `impl` blocks have the visibility `default`.
+            if item_id is not None and index[str(item_id)]["visibility"] in ("public", "default"):
+                yield self.item(parent.crate, item_id)
+
+    def is_generated(self, item: Item) -> bool:
+        """Return `True` if a build script wrote the item, as it does the protocol's types."""
+        span = self._crates[item.crate]["index"].get(str(item.id), {}).get("span")
+        return span is not None and Path(span["filename"]).parent.name == "out"

@@ -7,6 +7,7 @@ import pytest
 
 from compare import breaks
 from items import Workspace
+from surface import public_paths
 
 RUSTDOC = Path(__file__).with_name("rustdoc")
 
@@ -54,9 +55,9 @@ COMPATIBLE_CHANGES = {
 }
 
 
-def document(directory, source):
+def document(directory, source, *flags):
     command = [RUSTDOC, "-", "--edition=2024", "--crate-type=lib", "--crate-name=sample", "--out-dir", directory]
-    subprocess.run(command, input=source, text=True, check=True)
+    subprocess.run([*command, *flags], input=source, text=True, check=True)
     return Workspace(directory)
 
 
@@ -80,3 +81,17 @@ def test_accepts_a_compatible_change(tmp_path, change):
 def test_missing_output_does_not_count_as_an_empty_api(tmp_path):
     with pytest.raises(SystemExit, match="no output of rustdoc"):
         Workspace(tmp_path)
+
+
+def test_the_surface_has_only_what_other_crates_can_name(tmp_path):
+    source = """
+        mod jobs {
+            pub struct Job { pub id: u8, pub(crate) secret: u8 }
+            impl Job { pub fn run() {} fn prepare() {} }
+            pub fn unreachable() {}
+        }
+        pub use jobs::Job;
+        #[doc(hidden)] #[derive(Clone)] pub enum State { Free }
+    """
+    paths = public_paths(document(tmp_path, source, "--document-private-items"))
+    assert paths == {f"sample::{path}" for path in ("Job", "Job::id", "Job::run()", "State", "State::Free")}
