@@ -51,9 +51,8 @@ def main() -> None:
         PUBLIC_PATHS.write_text("".join(f"{path}\n" for path in sorted(current)))
 
     changed = current ^ set(PUBLIC_PATHS.read_text().splitlines())
-    for path in sorted(changed):
-        print("added:" if path in current else "removed:", path, flush=True)
     if changed:
+        sys.stderr.writelines(f"{'added' if path in current else 'removed'}: {path}\n" for path in sorted(changed))
         sys.exit(
             "error: the public paths have changed. Make new items private unless another crate needs them, "
             "and then run `UPDATE_GOLDENFILES=1 make check-docs`"
