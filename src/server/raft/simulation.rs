@@ -20,7 +20,7 @@
 //! chooses RocksDB's options. Those calls are compiled only into the tests. The watchdog, TLS and the client services
 //! do not run.
 
-mod clients;
+pub(super) mod clients;
 mod cluster;
 mod damage;
 pub(crate) mod disk;

@@ -7,6 +7,9 @@
 //! proposes queued renewals before any commands that are due, so a lease does not expire while its renewal is queued
 //! here.
 //!
+//! A job that had to queue cannot start until a renewal has claimed its lease, so such a renewal does not wait for a
+//! tick. This happens only once for each lease.
+//!
 //! After a restore, a lease cannot be renewed until its worker's agent confirms it. In the meantime the holder is told,
 //! after a short delay, that no extra time was granted. A refusal would make the holder give up the lease, and an
 //! immediate response would make it retry in a tight loop.
@@ -168,6 +171,11 @@ impl Renewals {
             self.flush().await;
         }
 
+        if self.node.read(|state| renewals.iter().any(|renewal| is_claim(state, renewal))) {
+            // The batch has other callers' renewals too, so it must finish even if this call is cancelled.
+            tokio::spawn(self.propose().await);
+        }
+
         let answer = match tokio::time::timeout_at(deadline.into(), answer).await {
             Err(_) => return Err(Failure::deadline(true)),
             Ok(Err(_)) => Err(ProposeError::Unknown { reason: "the replica is stopping".to_owned() }),
@@ -232,6 +240,12 @@ impl Renewals {
         }
         self.flush().await;
     }
+}
+
+/// Returns `true` if `renewal` is the first one of a lease that was granted to a queued request.
+fn is_claim(state: &State, renewal: &Renewal) -> bool {
+    let lease = state.worker(&renewal.worker).and_then(|worker| worker.lease());
+    lease.is_some_and(|lease| !lease.claimed && lease.epoch == renewal.epoch && lease.secret == renewal.secret)
 }
 
 /// Returns `true` if `renewal` is for a lease that the worker's agent has not confirmed since the cluster was restored.

@@ -220,7 +220,7 @@ pub(super) fn padding(bytes: usize) -> Command {
 }
 
 /// Returns the command with which `agent` registers workers that have `kilobytes` of annotations each.
-pub(super) fn registration(agent: &str, workers: usize, kilobytes: usize) -> Command {
+pub(crate) fn registration(agent: &str, workers: usize, kilobytes: usize) -> Command {
     let worker = |number| WorkerPresence {
         worker: WorkerId::new(POOL, format!("{agent}-{number}").as_str()),
         labels: Default::default(),
@@ -243,7 +243,7 @@ pub(super) fn registration(agent: &str, workers: usize, kilobytes: usize) -> Com
 }
 
 /// Returns the command that reports the first cleaning of `worker` as successful.
-fn clean_report(state: &State, worker: &WorkerId) -> Command {
+pub(crate) fn clean_report(state: &State, worker: &WorkerId) -> Command {
     let row = state.worker(worker).unwrap();
     let cleaning = row.cleaning().unwrap();
     let plan = state.pool(&worker.pool).unwrap().spec.plan.for_attempt(cleaning.attempt, cleaning.cause);
