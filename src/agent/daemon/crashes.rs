@@ -407,7 +407,11 @@ async fn independent_steps_run_concurrently() {
     let rig = Rig::new(1).await;
     let extra_directory = rig.home.path().join("further");
     std::fs::create_dir(&extra_directory).unwrap();
-    rig.registry.change(|memory| memory.plan = Some(plan_with_all_steps(&extra_directory)));
+
+    // The `temp` step would search the machine's /tmp and /var/tmp, which can take any amount of time.
+    let mut plan = plan_with_all_steps(&extra_directory);
+    plan.steps.retain(|step| step.kind() != v1::step::Kind::Temp);
+    rig.registry.change(|memory| memory.plan = Some(plan));
     let places = ["files", "ipc", "sockets"].map(|step| format!("agent.clean.before_{step}=sleep(2000)*1"));
 
     let agent = AgentProcess::start(&rig, &places.join(";"));
