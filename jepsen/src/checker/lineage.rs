@@ -218,6 +218,16 @@ impl Lineage<'_> {
             })
             .collect();
 
+        // A client whose acquire timed out has not learned of its lease, and never renews it.
+        let unanswered_jobs: BTreeSet<&str> = self
+            .ops
+            .iter()
+            .filter_map(|op| match (&op.call, &op.answer) {
+                (Call::Acquire { job, .. }, Answer::Unknown { .. }) => Some(job.as_str()),
+                _ => None,
+            })
+            .collect();
+
         for InheritedWorker { worker, lease, .. } in &succession.workers {
             let Some((epoch, job)) = lease else { continue };
             let ended = |event: &&Event| event.worker == *worker && event.epoch == *epoch;
@@ -228,7 +238,9 @@ impl Lineage<'_> {
                 .find(|event| event.from == Some(Condition::Busy) && event.to != Some(Condition::Busy));
             let agent_knows =
                 before.get(worker.as_str()).and_then(|known| known.lease).is_some_and(|known| known.0 == *epoch);
-            let holder_knows = job.starts_with(KEEPER_JOB_PREFIX) && !returned.contains(&(worker.as_str(), *epoch));
+            let holder_knows = job.starts_with(KEEPER_JOB_PREFIX)
+                && !unanswered_jobs.contains(job.as_str())
+                && !returned.contains(&(worker.as_str(), *epoch));
 
             match ended {
                 Some(event) if agent_knows && holder_knows && !is_deliberate_end(event) => violations.push(format!(

@@ -128,6 +128,29 @@ fn lease_known_to_holder_and_agent_must_continue() {
 }
 
 #[test]
+fn lease_may_expire_if_its_acquire_was_never_answered() {
+    let (mut logs, successions) = good();
+    logs[1].events[2].cause = "LeaseExpired".into();
+
+    for (unanswered_job, expected) in [("kept-1", Validity::Valid), ("kept-2", Validity::Invalid)] {
+        let acquire = Op {
+            id: 1,
+            process: "1".into(),
+            invoked_at: 900,
+            returned_at: None,
+            request_id: None,
+            attempt: 1,
+            not_after: None,
+            served_by: 1,
+            call: Call::Acquire { pool: "p".into(), job: unanswered_job.into(), wait_ms: 2_000, any: true },
+            answer: Answer::Unknown { reason: "DEADLINE_PASSED".into() },
+        };
+        let found = Lineage { logs: &logs, successions: &successions, ops: &[acquire] }.run_checker();
+        assert_eq!(found.validity, expected, "{unanswered_job}: {found:#?}");
+    }
+}
+
+#[test]
 fn a_lease_that_its_agent_has_seen_superseded_must_end() {
     let mut bad = good();
     bad.0[1].events[0].cause = "LeaseExpired".into();
