@@ -113,6 +113,12 @@ impl ProcessSearchScope {
         Ok(self.roots.epochs()?.into_iter().filter(|epoch| self.tokens.contains(epoch)).collect())
     }
 
+    /// Returns `true` if the worker has no lease outside this scope. Its leases share one user, so only then do all of
+    /// that user's processes belong to the scope.
+    pub(super) fn covers_all_leases(&self) -> io::Result<bool> {
+        Ok(*self.tokens.start() == 0 && self.roots.epochs()?.last().is_none_or(|newest| newest <= self.tokens.end()))
+    }
+
     /// Returns the paths of every command (execution) of the selected leases.
     pub(super) fn executions(&self) -> io::Result<Vec<LeasePaths>> {
         let leases = self.epochs()?.into_iter().map(|epoch| self.roots.lease(epoch));
@@ -439,8 +445,7 @@ impl<'a> ProcessSearch<'a> {
     /// Does nothing unless the search covers all of the worker's leases, because they share that user.
     fn add_matches_by_user(&mut self, users: &HashMap<Id, Vec<u32>>) -> io::Result<()> {
         let Some(uid) = self.scope.roots.uid() else { return Ok(()) };
-        let tokens = &self.scope.tokens;
-        if *tokens.start() > 0 || self.scope.roots.epochs()?.last().is_some_and(|newest| newest > tokens.end()) {
+        if !self.scope.covers_all_leases()? {
             self.found.user = None;
             return Ok(());
         }

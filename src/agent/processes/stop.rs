@@ -2,9 +2,9 @@
 //!
 //! Every lease in the scope is first closed, so that nothing new starts. SIGTERM (and SIGCONT, for stopped processes)
 //! goes to the job's processes but not to the supervisor, which must record how the job ended. Commands at a terminal
-//! get SIGHUP first. Whatever remains after the grace period is killed, by cgroup where possible. The supervisor should
-//! then exit by itself, and is killed if it does not. Other processes in a fresh root are killed with its cgroup once
-//! the job has ended.
+//! get SIGHUP first. Whatever remains after the grace period is killed, by cgroup or by user where possible. The
+//! supervisor should then exit by itself, and is killed if it does not. Other processes in a fresh root are killed with
+//! its cgroup once the job has ended.
 //!
 //! ```text
 //! forbid ──> HUP ──> TERM, CONT ──grace──> KILL ──> supervisors ──> cgroups removed ──> observed: none
@@ -35,6 +35,7 @@ use crate::host::LeasePaths;
 use crate::os::cgroup::Cgroup;
 use crate::os::process::{Id, Process};
 use crate::os::{process, record};
+use crate::sandbox::kill_user;
 use crate::sandbox::root::{ROOT_DIRECTORY, RootCreationResult, hold_network_interface};
 use crate::supervisor::finished;
 use crate::{failpoint, supervisor};
@@ -334,10 +335,21 @@ impl<'a> JobTermination<'a> {
             if process_scan.sure && process_scan.processes.is_empty() {
                 return Ok(process_scan);
             }
-            for group in self.scope.groups()? {
+
+            let groups = self.scope.groups()?;
+            for group in &groups {
                 group.child("job").kill(has_kill_file)?;
             }
             self.kill_each(&process_scan)?;
+
+            // A process may have forked since the scan. Without a cgroup, only its user can reach the child.
+            if let Some(uid) = process_scan.user
+                && groups.is_empty()
+                && self.scope.covers_all_leases()?
+            {
+                kill_user::kill_user_processes(self.scope.roots.host().launcher(), uid)?;
+            }
+
             self.wait_for_processes(&process_scan, &mut backoff)?;
             process_scan = self.scan()?;
         }

@@ -51,9 +51,9 @@ pub(crate) fn kill_stray_processes(
             Some(_) | None => scope.scan_by_all_methods()?,
         };
 
-        // If processes churn too fast for a conclusive scan, kill all of the job user's processes before each further
-        // scan.
-        user_to_sweep = user_to_sweep.or(found.user.filter(|_| !found.sure));
+        // Any process may fork and exit before its signal arrives, and a scan may have missed one. Unless the scan has
+        // shown that the job's user has no processes, kill them all before each further scan.
+        user_to_sweep = user_to_sweep.or(found.user.filter(|_| !found.sure || !found.processes.is_empty()));
         unreadable = unreadable.max(found.unreadable);
         for process in &found.bystanders {
             if bystanders.insert(process.id) {

@@ -15,6 +15,7 @@ use crate::os::process;
 use crate::supervisor::{ExecutionState, JobSpec, Stream};
 use crate::{cleanup, processes, supervisor};
 
+mod fork_chains;
 mod job_environment;
 mod shared;
 
@@ -452,56 +453,6 @@ async fn ignores_a_mark_forged_by_another_workers_user() {
     child.kill().unwrap();
     child.wait().unwrap();
     assert_eq!(found, [0, 1]);
-}
-
-/// A chain of short-lived processes that each fork the next, too quickly to be caught in a listing. Holds their process
-/// group.
-struct ForkChain(rustix::process::Pid);
-
-impl ForkChain {
-    fn of(uid: u32) -> Self {
-        use std::os::unix::process::CommandExt;
-        let mut chain = std::process::Command::new("perl");
-        chain.args(["-e", "while (1) { my $p = fork; exit if $p }"]).env_clear().current_dir("/");
-        let mut first = chain.uid(uid).gid(uid).process_group(0).spawn().unwrap();
-        let group = rustix::process::Pid::from_child(&first);
-        // The first process exits immediately, but its group continues.
-        first.wait().unwrap();
-        Self(group)
-    }
-
-    fn is_running(&self) -> bool {
-        rustix::process::test_kill_process_group(self.0).is_ok()
-    }
-}
-
-impl Drop for ForkChain {
-    fn drop(&mut self) {
-        let _ = rustix::process::kill_process_group(self.0, Signal::KILL);
-    }
-}
-
-#[tokio::test]
-async fn fork_chain_does_not_block_cleaning_of_other_workers() {
-    for bench in [with_dedicated_user(), contained()].into_iter().flatten() {
-        let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
-        let chains = [()].map(|()| ForkChain::of(other.uid().unwrap()));
-        assert_eq!(job_output(&bench, 7, "echo x").await, "x\n");
-        let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
-        assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
-        assert!(chains.iter().all(ForkChain::is_running));
-    }
-}
-
-#[tokio::test]
-async fn cleaning_kills_a_fork_chain_of_the_workers_user() {
-    let Some(bench) = with_dedicated_user() else { return };
-    let chain = ForkChain::of(bench.roots.uid().unwrap());
-    assert!(chain.is_running());
-    let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
-    assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
-    // Exited processes remain visible until their parent reaps them.
-    wait_until("the chain's end", || !chain.is_running()).await;
 }
 
 #[tokio::test]
