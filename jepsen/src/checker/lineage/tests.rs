@@ -1,5 +1,7 @@
 //! Tests of the lineage checker, each of which violates one rule.
 
+use remuda_tests::guarantees::history::Effect;
+
 use super::*;
 use crate::checker::verdict::Validity;
 
@@ -105,24 +107,30 @@ fn a_worker_that_is_offered_before_its_agent_was_heard_is_rejected() {
     rejected(&bad, "offers p/c before its agent was heard");
 }
 
+/// Returns a call that was sent shortly before the first cluster was destroyed.
+fn op_before_restore(call: Call, answer: Answer) -> Op {
+    Op {
+        id: 1,
+        process: "1".into(),
+        invoked_at: 900,
+        returned_at: matches!(answer, Answer::Ok { .. }).then_some(901),
+        request_id: None,
+        attempt: 1,
+        not_after: None,
+        served_by: 1,
+        call,
+        answer,
+    }
+}
+
 #[test]
 fn lease_known_to_holder_and_agent_must_continue() {
     let mut bad = good();
     bad.0[1].events[2].cause = "LeaseExpired".into();
     rejected(&bad, "though its holder and the agent both knew it");
     // If the holder had already returned the worker, the lease may end in any way.
-    let returned = Op {
-        id: 1,
-        process: "1".into(),
-        invoked_at: 900,
-        returned_at: None,
-        request_id: None,
-        attempt: 1,
-        not_after: None,
-        served_by: 1,
-        call: Call::Return { worker: "p/a".into(), job: "kept-1".into(), epoch: 100, declared: false },
-        answer: Answer::Unknown { reason: "TIMEOUT".into() },
-    };
+    let call = Call::Return { worker: "p/a".into(), job: "kept-1".into(), epoch: 100, declared: false };
+    let returned = op_before_restore(call, Answer::Unknown { reason: "TIMEOUT".into() });
     let found = Lineage { logs: &bad.0, successions: &bad.1, ops: &[returned] }.run_checker();
     assert_eq!(found.validity, Validity::Valid, "{found:#?}");
 }
@@ -132,21 +140,19 @@ fn lease_may_expire_if_its_acquire_was_never_answered() {
     let (mut logs, successions) = good();
     logs[1].events[2].cause = "LeaseExpired".into();
 
-    for (unanswered_job, expected) in [("kept-1", Validity::Valid), ("kept-2", Validity::Invalid)] {
-        let acquire = Op {
-            id: 1,
-            process: "1".into(),
-            invoked_at: 900,
-            returned_at: None,
-            request_id: None,
-            attempt: 1,
-            not_after: None,
-            served_by: 1,
-            call: Call::Acquire { pool: "p".into(), job: unanswered_job.into(), wait_ms: 2_000, any: true },
-            answer: Answer::Unknown { reason: "DEADLINE_PASSED".into() },
-        };
-        let found = Lineage { logs: &logs, successions: &successions, ops: &[acquire] }.run_checker();
-        assert_eq!(found.validity, expected, "{unanswered_job}: {found:#?}");
+    let unknown = || Answer::Unknown { reason: "DEADLINE_PASSED".into() };
+    let granted = Answer::Ok { revision: 10, effect: Effect::Granted { worker: "p/a".into(), epoch: 100 } };
+    let cases = [
+        ("kept-1", unknown(), Validity::Valid),
+        ("kept-1", granted, Validity::Invalid),
+        ("kept-2", unknown(), Validity::Invalid),
+    ];
+
+    for (job, answer, expected) in cases {
+        let call = Call::Acquire { pool: "p".into(), job: job.into(), wait_ms: 2_000, any: true };
+        let ops = [op_before_restore(call, answer)];
+        let found = Lineage { logs: &logs, successions: &successions, ops: &ops }.run_checker();
+        assert_eq!(found.validity, expected, "{ops:?}: {found:#?}");
     }
 }
 
