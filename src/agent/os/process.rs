@@ -61,7 +61,7 @@ pub struct Process {
     pub session: Pid,
     /// The process's name, at most 15 bytes. A process can set this to anything.
     pub name: Vec<u8>,
-    /// The process's state letter, such as `R`, `S`, `D`, `T` or `Z`.
+    /// The process's state letter, such as `R`, `S`, `D`, `T` or `Z`. It is `Z` only once all threads have exited.
     pub state: u8,
     /// Whether the process is a kernel thread.
     pub kernel: bool,
@@ -392,8 +392,8 @@ fn is_process_gone_error(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error())
 }
 
-/// Parses /proc/pid/stat: `pid (name) state ppid pgrp session tty tpgid flags ...`, with the start time in field 22.
-/// The name may contain any bytes.
+/// Parses /proc/pid/stat: `pid (name) state ppid pgrp session tty tpgid flags ...`, with the number of threads in
+/// field 20 and the start time in field 22. The name may contain any bytes.
 fn parse_stat(stat: &[u8]) -> Option<Process> {
     let open = stat.iter().position(|byte| *byte == b'(')?;
     let close = stat.iter().rposition(|byte| *byte == b')')?;
@@ -405,7 +405,11 @@ fn parse_stat(stat: &[u8]) -> Option<Process> {
     let group = fields.next()?.parse().ok()?;
     let session = fields.next()?.parse().ok()?;
     let flags: u32 = fields.nth(2)?.parse().ok()?;
-    let start = fields.nth(12)?.parse().ok()?;
+    let threads: u32 = fields.nth(10)?.parse().ok()?;
+    let start = fields.nth(1)?.parse().ok()?;
+
+    // The kernel shows the state of the main thread, which can exit while the others keep running.
+    let state = if state == b'Z' && threads > 1 { b'S' } else { state };
     Some(Process {
         id: Id { pid, start },
         parent,

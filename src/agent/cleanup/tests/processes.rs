@@ -85,6 +85,28 @@ async fn suspended_process_receives_sigterm() {
 }
 
 #[tokio::test]
+async fn stops_a_process_whose_main_thread_has_exited() {
+    let exit_thread = if cfg!(target_arch = "x86_64") { 60 } else { 93 };
+    let program = format!("threads->create(sub {{ sleep 60 }}); syscall({exit_thread}, 0)");
+
+    for bench in TestHost::with_and_without_cgroups() {
+        let lease = bench.start(7, &format!("perl -Mthreads -e '{program}' >/dev/null 2>&1 & echo $! > pid")).await;
+        let pid = wait_for_pid_file(&lease.work().join("pid")).await;
+        let status = || std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let has_two_threads = || status().contains("Threads:\t2");
+        wait_until("the main thread's exit", || status().contains("zombie") && has_two_threads()).await;
+
+        let mut plan = plan(&BASIC_STEPS);
+        plan.stop_grace = Some(duration_to_proto(Duration::from_secs(30)));
+        let receipt = clean(&bench, 8, &plan).await;
+
+        assert_clean(&bench, &receipt);
+        assert!(!has_two_threads(), "the other thread is still running: {receipt:#?}");
+        assert!(!step(&receipt, "stop").evidence.contains("killed"), "SIGTERM must have ended it: {receipt:#?}");
+    }
+}
+
+#[tokio::test]
 async fn kills_a_frozen_cgroup() {
     let bench = TestHost::uncontained(&[]);
     let lease = bench.start(7, "echo $$ > pid; sleep 1000").await;
