@@ -9,7 +9,8 @@
 //!    can forge a mark.
 //! 5. It runs as the user that only this worker's jobs have.
 //! 6. It is newer than the lease, and its cwd, root, executable or a file open for writing is in the lease's
-//!    directories. An older process in those directories is a *bystander*, which is counted but left alone.
+//!    directories. This only counts if the job had neither a dedicated user nor namespaces, which it could not have
+//!    left. Any other process in those directories is a *bystander*, which is counted but left alone.
 //!
 //! A process that exits during a scan may leave a child that the scan misses. If that child could belong to the scope
 //! (an orphan's parent reveals nothing), the scan is inconclusive and not `sure`. On a host that forks constantly, no
@@ -74,7 +75,7 @@ pub(crate) struct ProcessScan {
     pub(crate) processes: Vec<(Process, &'static str)>,
     /// The supervisor processes of the searched leases that are still alive.
     pub(crate) supervisors: Vec<Id>,
-    /// Processes that predate the lease but have their working directory in it.
+    /// Processes that use a lease's directories but do not belong to its job.
     pub(crate) bystanders: Vec<Process>,
     /// Descriptions of the killed supervisor processes whose jobs may have undetected survivors. Those jobs' processes
     /// could only be recognized by ancestry, which was lost when a process other than the agent adopted them.
@@ -135,8 +136,8 @@ impl ProcessSearchScope {
         ProcessSearch::new(self)?.scan_by_all_methods(false)
     }
 
-    /// Finds the leases' processes by every method. Also lists bystanders, which are older, unrelated processes whose
-    /// working directory is in a lease's directory.
+    /// Finds the leases' processes by every method. Also lists bystanders, which are unrelated processes that use a
+    /// lease's directories.
     pub(crate) fn scan_all_with_bystanders(&self) -> io::Result<ProcessScan> {
         ProcessSearch::new(self)?.scan_by_all_methods(true)
     }
@@ -457,8 +458,8 @@ impl<'a> ProcessSearch<'a> {
         Ok(())
     }
 
-    /// Adds to the search results the processes that use a lease's directories and started after its first command. If
-    /// `list_bystanders` is set, older processes whose working directory is there are listed separately.
+    /// Adds to the search results the processes that use a lease's directories and may have come from its job. If
+    /// `list_bystanders` is set, other processes that use them are listed separately.
     ///
     /// Older processes are not leftovers. Their open files are not inspected, because on a busy host that would take
     /// longer than the rest of the cleaning run.
@@ -475,6 +476,12 @@ impl<'a> ProcessSearch<'a> {
                 |id: &&Id| !self.own_ancestors.contains(&id.pid) && process::has_cwd_below(id.pid, &directories);
             let older = self.older.iter().filter(|_| list_bystanders).filter(is_bystander);
             self.found.bystanders.extend(older.filter_map(|id| process::read(id.pid).ok().flatten()));
+
+            // The job's user or namespaces identify all its processes, so any other may be an operator's shell.
+            let is_contained = record.uid.is_some() || record.init.is_some();
+            if is_contained && !list_bystanders {
+                continue;
+            }
 
             for process in self.all.clone() {
                 let younger = process.id.start >= record.supervisor.start;
@@ -493,6 +500,7 @@ impl<'a> ProcessSearch<'a> {
                 }
 
                 match process::ties(process.id.pid, &directories) {
+                    Ok(Some(_)) if is_contained => self.found.bystanders.push(process),
                     Ok(Some(tie)) => self.add_match(process, tie),
                     Ok(None) => {}
                     Err(_) => self.found.unreadable += 1,

@@ -456,6 +456,27 @@ async fn ignores_a_mark_forged_by_another_workers_user() {
 }
 
 #[tokio::test]
+async fn operators_process_in_a_contained_jobs_directory_is_only_reported() {
+    for bench in [with_dedicated_user(), contained()].into_iter().flatten() {
+        job_output(&bench, 7, "true").await;
+        let work = bench.roots.lease(7).work();
+        let sleep = || std::process::Command::new("sleep");
+        let shell = sleep().arg("60").current_dir(&work).spawn().unwrap();
+        let editor = sleep().arg("60").stdout(fs::File::create(work.join("notes")).unwrap()).spawn().unwrap();
+
+        let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
+
+        for mut process in [shell, editor] {
+            assert_eq!(process.try_wait().unwrap(), None, "{receipt:#?}");
+            process.kill().unwrap();
+            process.wait().unwrap();
+        }
+        assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
+        assert!(receipt.steps.iter().any(|step| step.evidence.contains("bystander=2")), "{receipt:#?}");
+    }
+}
+
+#[tokio::test]
 async fn kernel_keys_do_not_reach_the_next_job() {
     let [add, request] = if cfg!(target_arch = "x86_64") { [248, 249] } else { [217, 218] };
     for bench in [with_dedicated_user(), contained()].into_iter().flatten() {
