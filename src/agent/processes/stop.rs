@@ -231,9 +231,10 @@ impl<'a> JobTermination<'a> {
             return Ok(());
         }
 
-        // Handlers go first. Otherwise a shell could see its child die, and exit without running its trap.
+        // Handlers go first. Otherwise a shell could see its child die, and exit without running its trap. A process
+        // that has exited since the scan still shows its handler, but cannot run it.
         let (handlers, others): (Vec<Id>, Vec<Id>) =
-            ids.iter().partition(|id| process::survives_signal(id.pid, Signal::TERM));
+            ids.iter().partition(|id| process::survives_signal(id.pid, Signal::TERM) && process::is_alive(**id));
         for id in handlers.iter().chain(&others) {
             self.send_signal(*id, Signal::TERM)?;
             self.send_signal(*id, Signal::CONT)?;
@@ -483,5 +484,40 @@ pub(super) fn send_signal(
             Ok(false)
         }
         Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::fixtures::{TEST_TIMEOUT, TestHost, wait_until};
+
+    /// Such a handler may have left a child, which still needs its SIGTERM.
+    #[tokio::test]
+    async fn handler_that_exited_after_the_scan_does_not_begin_a_teardown() {
+        let bench = TestHost::uncontained(&["cgroup"]);
+        let scope = ProcessSearchScope { roots: bench.roots.clone(), tokens: 0..=1 };
+        let control = StepControl::new(TEST_TIMEOUT, &CancellationToken::new());
+
+        for has_exited in [false, true] {
+            let mut command = std::process::Command::new("sh");
+            let mut child = command.args(["-c", "trap '' TERM; exec sleep 60"]).spawn().unwrap();
+            let handler = process::read(child.id().try_into().unwrap()).unwrap().unwrap();
+            wait_until("its trap", || process::survives_signal(handler.id.pid, Signal::TERM)).await;
+            let mut process_scan = ProcessScan::default();
+            process_scan.processes.push((handler.clone(), "tree"));
+            if has_exited {
+                child.kill().unwrap();
+                wait_until("its exit", || !process::is_alive(handler.id)).await;
+            }
+
+            let mut tally = StepTally::default();
+            let mut termination = JobTermination::new(&scope, &control, &mut tally);
+            termination.terminate_each(&process_scan).unwrap();
+
+            child.kill().unwrap();
+            child.wait().unwrap();
+            assert_eq!(termination.is_tearing_down, !has_exited);
+        }
     }
 }

@@ -332,7 +332,9 @@ impl Supervisor {
         processes.sort_unstable_by_key(|id| id.pid);
 
         let job = processes.into_iter().filter(|id| *id != own && Some(id.pid) != init);
-        let results: Vec<_> = job.map(|id| process::signal(id, signal, false)).collect();
+        // A suspended process only handles the signal once it runs again.
+        let signals = job.flat_map(|id| [(id, signal), (id, Signal::CONT)]);
+        let results: Vec<_> = signals.map(|(id, signal)| process::signal(id, signal, false)).collect();
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 

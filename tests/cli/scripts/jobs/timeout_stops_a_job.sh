@@ -23,6 +23,13 @@ configure lease.stop_grace=30s; exits 124 timeout remuda run . --timeout 2s --fe
 configure lease.stop_grace=1s; cat state
 #> saved
 
+## a suspended child is resumed, so that it can handle SIGTERM
+echo 'trap "echo resumed > state; exit" TERM; kill -STOP $$; sleep 600' > suspended.sh
+configure lease.stop_grace=30s
+exits 124 timeout remuda run . --timeout 2s --fetch state -- sh -c 'setsid sh suspended.sh; :'
+configure lease.stop_grace=1s; cat state
+#> resumed
+
 ## a child that ignores SIGTERM is killed
 remuda run --timeout 2s -- sh -c '(trap "" TERM; sleep 600); :'
 #> remuda: the job was stopped because it exceeded its timeout of 2s
