@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use remuda_client::{Client, Error, LeaseKey, WorkerId, WorkerReturnError};
 use remuda_wire::reasons;
-use remuda_wire::v1::{GetJobRequest, GetPoolRequest, LeaseSettings, PoolSpec, job::State};
+use remuda_wire::v1::{GetJobRequest, GetPoolRequest, Job, LeaseSettings, PoolSpec, job::State};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::error::Failure;
@@ -162,10 +162,15 @@ fn truncate_to_seconds(time: Duration) -> Duration {
     if time < Duration::from_secs(1) { time } else { Duration::from_secs(time.as_secs()) }
 }
 
+/// Fetches the record of a lease's job. Returns `None` if the cluster does not provide it in time.
+pub(super) async fn fetch_job(client: &Client, key: &LeaseKey) -> Option<Job> {
+    let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
+    timeout(limits::REQUEST_TIMEOUT, client.request(request)).await.ok()?.ok()?.job
+}
+
 /// Returns the failure to report if the cluster says that someone stopped the job.
 pub(super) async fn failure_if_job_stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
-    let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
-    let job = timeout(limits::REQUEST_TIMEOUT, client.request(request)).await.ok()?.ok()?.job?;
+    let job = fetch_job(client, key).await?;
     let message = remuda_daemon::escape::line(&crate::commands::jobs::describe_job_ending(&job)).into_owned();
     (job.state() == State::Stopped).then(|| Failure::JobLost { message, reason: reasons::LEASE_ENDED.name.to_owned() })
 }

@@ -3,11 +3,11 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use remuda_client::{Client, Lease};
+use remuda_client::{Client, Lease, WorkerReturnError};
 use remuda_wire::v1::JobOutcome;
 
 use super::copy::JobFiles;
-use super::lease_terms::LeaseTerms;
+use super::lease_terms::{LeaseTerms, fetch_job};
 use crate::error::{EXIT_OUTCOME_UNKNOWN, EXIT_UNREACHABLE, Failure};
 use crate::signals::TerminationSignals;
 
@@ -62,14 +62,14 @@ pub(super) async fn return_worker(
         })
     });
 
-    let name = tokio::select! {
-        name = &mut begun => name?,
+    let begun = tokio::select! {
+        name = &mut begun => name,
         _ = signals.next() => {
             crate::output::streams::print_note(format_args!(
                 "remuda: returning {worker}; interrupt again to exit without returning it"
             ));
             tokio::select! {
-                name = &mut begun => name?,
+                name = &mut begun => name,
                 _ = signals.next() => {
                     return Err(Failure::other(format!(
                         "{worker} was not returned; it becomes free when its lease expires"
@@ -79,11 +79,42 @@ pub(super) async fn return_worker(
         }
     };
 
+    if let (Err(Failure::Return(WorkerReturnError::Stale(_))), CleaningWaitMode::Clean) = (&begun, wait) {
+        wait_for_cleaning_of_ended_lease(client, lease, signals).await;
+    }
+    wait_for_cleaning(client, lease, &begun?, wait, signals).await
+}
+
+/// Waits for the cleaning that followed a stop, an expiry or someone else's return. The caller reports the end of the
+/// lease, so problems with the cleaning are only printed.
+async fn wait_for_cleaning_of_ended_lease(client: &Client, lease: &Lease, signals: &mut TerminationSignals) {
+    let name = fetch_job(client, lease.key()).await.map(|job| job.return_name).filter(|name| !name.is_empty());
+    let Some(name) = name else {
+        return crate::output::streams::print_note(format_args!(
+            "remuda: cannot wait until {} is clean, because the cluster has not named its cleaning",
+            lease.worker()
+        ));
+    };
+
+    if let Err(failure) = wait_for_cleaning(client, lease, &name, CleaningWaitMode::Clean, signals).await {
+        failure.print();
+    }
+}
+
+/// Waits for the cleaning of the return `name`, as `wait` specifies. If a signal interrupts the wait, returns the
+/// signal's number.
+async fn wait_for_cleaning(
+    client: &Client,
+    lease: &Lease,
+    name: &str,
+    wait: CleaningWaitMode,
+    signals: &mut TerminationSignals,
+) -> Result<Option<i32>, Failure> {
     let waited = async {
         match wait {
             CleaningWaitMode::No => {}
-            CleaningWaitMode::Caches => LeaseTerms::new(client, worker).wait_for_cleaning_if_cached(&name).await,
-            CleaningWaitMode::Clean => return client.finish_return(&name, WAIT_CLEAN_TIMEOUT).await.map(drop),
+            CleaningWaitMode::Caches => LeaseTerms::new(client, lease.worker()).wait_for_cleaning_if_cached(name).await,
+            CleaningWaitMode::Clean => return client.finish_return(name, WAIT_CLEAN_TIMEOUT).await.map(drop),
         }
         Ok(())
     };
