@@ -80,19 +80,25 @@ async fn fast_writer_blocks_instead_of_resending() {
 async fn input_resumes_after_an_agent_restart() {
     let (rig, agent, mut client, epoch) = start_leased_agent().await;
     client.execute(ExecuteRequest { input: true, ..shell(epoch, LATE_READER_SCRIPT) }).await.unwrap();
-    let writing = tokio::spawn(write_remaining(client.clone(), epoch, 0));
-    wait_until_input_is_full(&mut client, epoch).await;
+    let data = vec![b'x'; usize::try_from(CHUNK_BYTES).unwrap()];
+    for index in 0..BUFFER_BYTES / CHUNK_BYTES {
+        client.write_input(input_chunk(epoch, index * CHUNK_BYTES, &data, false)).await.unwrap();
+    }
+
+    // Each call creates this file if it is missing, which shows that the call has reached the agent.
+    let lock = rig.home.path().join(format!("state/workers/ci.w-1/leases/{epoch}/in.lock"));
+    std::fs::remove_file(&lock).unwrap();
+    let waiting = tokio::spawn(async move { client.write_input(input_chunk(epoch, BUFFER_BYTES, &data, false)).await });
+    wait_until("the waiting call", || lock.exists()).await;
+
     agent.stop().await;
-    let (calls, taken) = writing.await.unwrap();
-    assert!(
-        taken == BUFFER_BYTES && calls > BUFFER_BYTES / CHUNK_BYTES,
-        "the waiting call must return without delaying the exit"
-    );
+    let response = waiting.await.unwrap().expect("the waiting call must return without delaying the exit");
+    assert_eq!(response.into_inner().accepted, BUFFER_BYTES);
 
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let mut client = agent.executions().await;
     // Resend the last chunk, as a client would if it had not been confirmed.
-    let writing = tokio::spawn(write_remaining(client.clone(), epoch, taken - CHUNK_BYTES));
+    let writing = tokio::spawn(write_remaining(client.clone(), epoch, BUFFER_BYTES - CHUNK_BYTES));
     run(&mut client, epoch, "go", "touch go").await;
     assert_eq!(writing.await.unwrap().1, TOTAL_BYTES);
     assert_eq!(read_to_exit(&mut client, attach(epoch, 0, 0)).await.0.trim(), TOTAL_BYTES.to_string());
