@@ -119,10 +119,16 @@ fn count_effects(lines: &[Line]) -> BTreeMap<String, u64> {
     counts
 }
 
-/// Describes the calls that failed during planned maintenance. `WAITER_EXPIRED` is not a failure: it is how a retried
-/// acquire learns that no worker became free in time.
+/// Describes the calls that failed during planned maintenance.
+///
+/// Two errors are regular responses, although they name no revision. A retried acquire learns from `WAITER_EXPIRED`
+/// that no worker became free in time, and `RenewJob` refuses a lease that has ended with `LEASE_ENDED`.
 fn failed_calls(lines: &[Line]) -> impl Iterator<Item = String> {
-    let failed = lines.iter().filter(|line| line.f == FAILED_CALL && line.value["reason"] != "WAITER_EXPIRED");
+    let is_regular_response = |line: &Line| {
+        line.value["reason"] == "WAITER_EXPIRED"
+            || (line.value["call"] == "renew" && line.value["reason"] == "LEASE_ENDED")
+    };
+    let failed = lines.iter().filter(move |line| line.f == FAILED_CALL && !is_regular_response(line));
     failed.map(|line| format!("a {} failed in a planned step: {}", line.value["call"], line.value["reason"]))
 }
 
@@ -131,15 +137,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expired_waiter_is_not_a_failed_call() {
-        let line = |reason: &str| -> Line {
-            let value = serde_json::json!({ "call": "acquire", "reason": reason });
+    fn regular_responses_are_not_failed_calls() {
+        let line = |call: &str, reason: &str| -> Line {
+            let value = serde_json::json!({ "call": call, "reason": reason });
             let line = serde_json::json!({
                 "index": 1, "time": 2, "type": "info", "process": "nemesis", "f": FAILED_CALL, "value": value
             });
             serde_json::from_value(line).unwrap()
         };
-        let failed: Vec<_> = failed_calls(&[line("WAITER_EXPIRED"), line("NO_LEADER")]).collect();
-        assert_eq!(failed, ["a \"acquire\" failed in a planned step: \"NO_LEADER\""]);
+
+        assert_eq!(failed_calls(&[line("acquire", "WAITER_EXPIRED"), line("renew", "LEASE_ENDED")]).count(), 0);
+
+        for (call, reason) in [("acquire", "NO_LEADER"), ("renew", "NO_LEADER"), ("acquire", "LEASE_ENDED")] {
+            let failed: Vec<_> = failed_calls(&[line(call, reason)]).collect();
+            assert_eq!(failed, [format!("a \"{call}\" failed in a planned step: \"{reason}\"")]);
+        }
     }
 }
