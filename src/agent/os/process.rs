@@ -123,10 +123,27 @@ fn read_current_process() -> io::Result<Process> {
 /// Reads the process with this pid. Returns `None` if there is none.
 pub fn read(pid: Pid) -> io::Result<Option<Process>> {
     match kernel::read_once(format!("/proc/{pid}/stat"), &mut [0; limits::PROC_FILE_BYTES]) {
-        Ok(stat) => Ok(parse_stat(stat)),
+        Ok(stat) => Ok(parse_stat(stat).map(|process| match process.state {
+            // The kernel shows the state of the main thread, which can exit while the others keep running.
+            b'Z' if has_other_live_thread(pid) => Process { state: b'S', ..process },
+            _ => process,
+        })),
         Err(error) if is_process_gone_error(&error) => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Returns `true` if a process whose main thread has exited may have another thread that is still running.
+///
+/// A thread that has exited stays a zombie while a debugger is attached. Any other thread counts, even if it has just
+/// vanished, because it may have started a new one since the listing.
+fn has_other_live_thread(pid: Pid) -> bool {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.filter(|thread| thread.file_name() != pid.to_string().as_str()).any(|thread| {
+        let mut buffer = [0; limits::PROC_FILE_BYTES];
+        let stat = kernel::read_once(thread.path().join("stat"), &mut buffer);
+        stat.ok().and_then(parse_stat).is_none_or(|thread| thread.state != b'Z')
+    })
 }
 
 /// Returns `true` if this exact process is still alive.
@@ -392,8 +409,8 @@ fn is_process_gone_error(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error())
 }
 
-/// Parses /proc/pid/stat: `pid (name) state ppid pgrp session tty tpgid flags ...`, with the number of threads in
-/// field 20 and the start time in field 22. The name may contain any bytes.
+/// Parses /proc/pid/stat: `pid (name) state ppid pgrp session tty tpgid flags ...`, with the start time in field 22.
+/// The name may contain any bytes.
 fn parse_stat(stat: &[u8]) -> Option<Process> {
     let open = stat.iter().position(|byte| *byte == b'(')?;
     let close = stat.iter().rposition(|byte| *byte == b')')?;
@@ -405,11 +422,7 @@ fn parse_stat(stat: &[u8]) -> Option<Process> {
     let group = fields.next()?.parse().ok()?;
     let session = fields.next()?.parse().ok()?;
     let flags: u32 = fields.nth(2)?.parse().ok()?;
-    let threads: u32 = fields.nth(10)?.parse().ok()?;
-    let start = fields.nth(1)?.parse().ok()?;
-
-    // The kernel shows the state of the main thread, which can exit while the others keep running.
-    let state = if state == b'Z' && threads > 1 { b'S' } else { state };
+    let start = fields.nth(12)?.parse().ok()?;
     Some(Process {
         id: Id { pid, start },
         parent,
@@ -426,6 +439,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+    use crate::host::fixtures::wait_until;
 
     #[test]
     fn names_may_hold_parentheses_and_spaces() {
@@ -449,6 +463,39 @@ mod tests {
         assert!(signal(id, Signal::KILL, true).unwrap());
         child.wait().unwrap();
         assert!(!is_alive(id) && !signal(id, Signal::KILL, true).unwrap());
+    }
+
+    #[tokio::test]
+    async fn killed_process_is_dead_although_a_debugger_keeps_its_thread() {
+        let mut target = Command::new("perl");
+        let mut target = target.args(["-Mthreads", "-e", "threads->create(sub { sleep 60 })->join"]).spawn().unwrap();
+        let id = read(target.id().try_into().unwrap()).unwrap().unwrap().id;
+        let other_thread = || {
+            let threads = fs::read_dir(format!("/proc/{}/task", id.pid)).unwrap();
+            let mut names = threads.map(|thread| thread.unwrap().file_name().into_string().unwrap());
+            names.find(|name| *name != id.pid.to_string())
+        };
+        wait_until("a second thread", || other_thread().is_some()).await;
+
+        // The debugger attaches with PTRACE_SEIZE, and never reaps the thread.
+        let thread = other_thread().unwrap();
+        let ptrace = if cfg!(target_arch = "x86_64") { 101 } else { 117 };
+        let script = format!("syscall({ptrace}, 0x4206, {thread}, 0, 0) == 0 or exit; sleep 60");
+        let mut debugger = Command::new("perl").args(["-e", &script]).spawn().unwrap();
+        let is_traced = || !fs::read_to_string(format!("/proc/{thread}/status")).unwrap().contains("TracerPid:\t0");
+        wait_until("the debugger", || is_traced() || debugger.try_wait().unwrap().is_some()).await;
+        let is_traced = is_traced();
+
+        target.kill().unwrap();
+        wait_until("the target's death", || !is_alive(id)).await;
+        assert_eq!(other_thread().is_some(), is_traced);
+
+        debugger.kill().unwrap();
+        debugger.wait().unwrap();
+        target.wait().unwrap();
+        if !is_traced {
+            crate::host::fixtures::skip("no permission to trace a process");
+        }
     }
 
     /// Covers an agent that was started by `unshare` or `nsenter` and has no session of its own.
