@@ -20,6 +20,6 @@ pub(crate) use evidence::{MAX_EVIDENCE_BYTES, StepEvidence, StepTally, truncate,
 pub(crate) use outsiders::report_outside_processes;
 pub(crate) use search::ProcessSearchScope;
 pub(crate) use stop::{end_job_processes, grace_within, kill, stop, stop_lease};
-pub(crate) use strays::kill_stray_processes;
+pub(crate) use strays::{BYSTANDER_KEYWORD, kill_stray_processes};
 pub use target::Target;
 pub(crate) use target::{duration_or, duration_to_proto};

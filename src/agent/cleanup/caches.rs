@@ -89,6 +89,21 @@ pub(super) fn store_and_trim_caches(worker_paths: &WorkerPaths, run_token: u64, 
     }
 }
 
+/// Discards the caches of the leases up to `run_token`, because a process outside the job uses their directories. A
+/// cache is moved by renaming, so that process would otherwise end up in the next job's directories.
+pub(super) fn discard_caches_in_use(
+    worker_paths: &WorkerPaths,
+    run_token: u64,
+    tally: &mut StepTally,
+) -> io::Result<()> {
+    for epoch in worker_paths.epochs()?.into_iter().filter(|epoch| *epoch <= run_token) {
+        if caches::discard_leased_cache(&worker_paths.lease(epoch))? {
+            tally.evidence.note("cache-not-kept", "a process outside the job uses its directories");
+        }
+    }
+    Ok(())
+}
+
 /// Evicts the least recently used cache directories until the measured size of the worker's cache store is at most
 /// `max_bytes`.
 fn trim_cache_store(store: &Path, max_bytes: u64) -> io::Result<()> {

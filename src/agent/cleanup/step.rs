@@ -260,7 +260,12 @@ impl BlockingStep {
             Kind::Strays => {
                 failpoint::hit("agent.clean.before_strays");
                 let previous_scan = scope.last_complete_scan();
-                processes::kill_stray_processes(&scope, &self.control, tally)?;
+                let killed = processes::kill_stray_processes(&scope, &self.control, tally);
+                if tally.evidence.has(processes::BYSTANDER_KEYWORD) {
+                    caches::discard_caches_in_use(roots, run, tally)?;
+                }
+                killed?;
+
                 // A later step reports directories that cannot be resolved.
                 let configured: Vec<_> = self.folders.iter().map(|name| roots.extra_directory(name)).collect();
                 let directories = directories::resolve_real_paths(&configured, roots).unwrap_or_default();

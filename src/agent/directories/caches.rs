@@ -227,10 +227,19 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
     Ok(Some(record.name))
 }
 
+/// Makes a lease's cache be deleted with the lease, instead of being stored. Returns `true` if the lease had a cache.
+pub(crate) fn discard_leased_cache(lease: &LeasePaths) -> io::Result<bool> {
+    match fs::remove_file(leased_cache_path(lease).join(RECORD_FILE)) {
+        Ok(()) => Ok(true),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 /// Discards all of a worker's caches, including those held by its leases.
 pub(crate) fn discard_all_caches(worker_paths: &WorkerPaths) -> io::Result<()> {
     for epoch in worker_paths.epochs()? {
-        ignore_not_found(fs::remove_file(leased_cache_path(&worker_paths.lease(epoch)).join(RECORD_FILE)))?;
+        discard_leased_cache(&worker_paths.lease(epoch))?;
     }
     let store = cache_store_path(&worker_paths.folder());
     list_caches(&store).iter().try_for_each(|cache| move_to_trash(&store, cache))

@@ -9,8 +9,8 @@
 //!    can forge a mark.
 //! 5. It runs as the user that only this worker's jobs have.
 //! 6. It is newer than the lease, and its cwd, root, executable or a file open for writing is in the lease's
-//!    directories. This only counts if the job had neither a dedicated user nor namespaces, which it could not have
-//!    left. Any other process in those directories is a *bystander*, which is counted but left alone.
+//!    directories. This only counts if the job had no dedicated user, and could therefore ask the agent's user's
+//!    daemons to start a process. Any other process in those directories is a *bystander*, which is left alone.
 //!
 //! A process that exits during a scan may leave a child that the scan misses. If that child could belong to the scope
 //! (an orphan's parent reveals nothing), the scan is inconclusive and not `sure`. On a host that forks constantly, no
@@ -477,9 +477,9 @@ impl<'a> ProcessSearch<'a> {
             let older = self.older.iter().filter(|_| list_bystanders).filter(is_bystander);
             self.found.bystanders.extend(older.filter_map(|id| process::read(id.pid).ok().flatten()));
 
-            // The job's user or namespaces identify all its processes, so any other may be an operator's shell.
-            let is_contained = record.uid.is_some() || record.init.is_some();
-            if is_contained && !list_bystanders {
+            // A dedicated user identifies all of the job's processes, so any other may be an operator's shell.
+            let has_dedicated_user = record.uid.is_some();
+            if has_dedicated_user && !list_bystanders {
                 continue;
             }
 
@@ -500,7 +500,7 @@ impl<'a> ProcessSearch<'a> {
                 }
 
                 match process::ties(process.id.pid, &directories) {
-                    Ok(Some(_)) if is_contained => self.found.bystanders.push(process),
+                    Ok(Some(_)) if has_dedicated_user => self.found.bystanders.push(process),
                     Ok(Some(tie)) => self.add_match(process, tie),
                     Ok(None) => {}
                     Err(_) => self.found.unreadable += 1,

@@ -27,6 +27,9 @@ use super::stop::{kill, limits, record_supervisor_finished, send_signal};
 use crate::os::process;
 use crate::sandbox::kill_user;
 
+/// The keyword in a step's report for a process that uses a lease's directories but is not killed.
+pub(crate) const BYSTANDER_KEYWORD: &str = "bystander";
+
 /// Kills all remaining processes of the leases in `scope`, without a grace period.
 pub(crate) fn kill_stray_processes(
     scope: &ProcessSearchScope,
@@ -57,7 +60,7 @@ pub(crate) fn kill_stray_processes(
         unreadable = unreadable.max(found.unreadable);
         for process in &found.bystanders {
             if bystanders.insert(process.id) {
-                tally.evidence.note("bystander", process.shown());
+                tally.evidence.note(BYSTANDER_KEYWORD, process.shown());
             }
         }
 

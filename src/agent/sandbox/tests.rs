@@ -456,7 +456,7 @@ async fn ignores_a_mark_forged_by_another_workers_user() {
 }
 
 #[tokio::test]
-async fn operators_process_in_a_contained_jobs_directory_is_only_reported() {
+async fn operators_process_is_only_reported_if_the_job_has_a_dedicated_user() {
     for bench in [with_dedicated_user(), contained()].into_iter().flatten() {
         job_output(&bench, 7, "true").await;
         let work = bench.roots.lease(7).work();
