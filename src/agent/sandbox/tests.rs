@@ -470,9 +470,12 @@ async fn operators_process_is_only_reported_if_the_job_has_a_dedicated_user() {
             assert_eq!(process.try_wait().unwrap(), None, "{receipt:#?}");
             process.kill().unwrap();
             process.wait().unwrap();
+
+            let name = format!("sleep({})", process.id());
+            let is_listed = |evidence: &str| evidence.contains("bystander=") && evidence.contains(&name);
+            assert!(receipt.steps.iter().any(|step| is_listed(&step.evidence)), "{receipt:#?}");
         }
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
-        assert!(receipt.steps.iter().any(|step| step.evidence.contains("bystander=2")), "{receipt:#?}");
     }
 }
 
