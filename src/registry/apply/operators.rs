@@ -91,7 +91,7 @@ impl Entry<'_> {
         let because = audit.reason.clone();
         self.emit_worker_note(id, Note::Cordoned { actor, because });
         self.withdraw_from_available(id);
-        self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(audit)));
+        self.state.change_worker(id, |worker| worker.set_cordon(audit));
     }
 
     /// Removes a worker's cordon, so that it can be leased again. The worker becomes Available only through a later
@@ -119,7 +119,7 @@ impl Entry<'_> {
         self.emit_worker_note(id, Note::Draining { deadline, then, actor, because });
         self.withdraw_from_available(id);
         self.state.change_worker(id, |worker| {
-            worker.cordon = Some(Box::new(audit.clone()));
+            worker.set_cordon(audit.clone());
             if worker.lease().is_some() {
                 worker.drain = Some(Box::new(Drain { deadline, audit: audit.clone() }));
             }

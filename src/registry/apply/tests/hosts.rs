@@ -5,6 +5,7 @@ use crate::command::NewAccount;
 use crate::id::AccountId;
 use crate::model::account::{Role, Scope};
 use crate::model::host::{Fleet, Host, HostAction, HostRules, HostState};
+use crate::model::worker::TargetState;
 use crate::needs::{Detail, NeedKind};
 use crate::refusal::RefusalCode;
 use crate::scheduling::hosts::HostUsage;
@@ -228,6 +229,33 @@ fn a_worker_that_an_operator_holds_keeps_its_host() {
         group.operate("w1", Operation::Retire { now: false });
         group.settle();
         assert_eq!(group.host(&host).state, HostState::Deleting);
+    }
+}
+
+/// Log time advances in ticks and can pause, so consecutive actions often have the same time.
+#[test]
+fn the_later_of_a_cordon_and_a_retirement_wins_even_at_the_same_time() {
+    let drain = |then| Operation::Drain { within: Millis::mins(1), then };
+    // Each action comes with whether the worker holds its host afterward.
+    let actions = [
+        (Operation::Cordon, true),
+        (drain(TargetState::Ready), true),
+        (Operation::Retire { now: false }, false),
+        (drain(TargetState::Retired), false),
+        (Operation::Uncordon, false),
+    ];
+
+    for (pause, sequence) in [0, 1].into_iter().flat_map(|pause| (0..125).map(move |sequence| (pause, sequence))) {
+        let mut group = managed_pool(1);
+        group.running_host();
+        group.lease("w1", &[]).unwrap();
+
+        let sequence = [sequence / 25, sequence / 5 % 5, sequence % 5].map(|index| &actions[index]);
+        for (operation, is_held) in sequence {
+            group.now += pause;
+            group.operate("w1", operation.clone());
+            assert_eq!(group.state.holds_host(group.row("w1")), *is_held, "{pause} ms apart: {sequence:?}");
+        }
     }
 }
 

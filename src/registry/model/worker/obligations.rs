@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{AuditInfo, MoveOrigin, PendingMove, StateKind, TargetState, Worker};
 use crate::id::{JobId, Token};
 use crate::model::lease::Declaration;
+use crate::time::LogTime;
 
 /// The kind of an order, which determines how it ends. An order is an operator action that sends a worker to a target
 /// state.
@@ -116,6 +117,23 @@ impl Worker {
             fields.uncleaned_job = None;
             fields.orders.clear();
         });
+    }
+
+    /// Cordons the worker on an operator's request.
+    ///
+    /// Their times decide whether a cordon or an order to retire is the later one, and a tie favors the order. Log time
+    /// advances only in ticks, so this moves an order that has the cordon's time one millisecond back.
+    pub(crate) fn set_cordon(&mut self, cordon: AuditInfo) {
+        let is_tied = |order: &PendingMove| order.then == TargetState::Retired && order.audit.at == cordon.at;
+        if self.extensions().orders.iter().any(is_tied) {
+            self.edit_extensions(|fields| {
+                for order in fields.orders.iter_mut().filter(|order| is_tied(order)) {
+                    order.audit.at = LogTime(cordon.at.0.saturating_sub(1));
+                }
+            });
+        }
+
+        self.cordon = Some(Box::new(cordon));
     }
 
     /// Records an order, which replaces any earlier one of its kind.
