@@ -157,6 +157,7 @@ fn guarantees_hold_when_the_leader_dies() {
         until("the load", limits::WAIT, async || Ok((cluster.events().await?.len() > before + 200).then_some(())))
             .await?;
         let leader = cluster.leader(None).await?;
+        let term_before_failover = cluster.events().await?.last().context("an event")?.term;
         cluster.replicas[leader].kill()?;
         cluster.leader(Some(leader)).await?;
         cluster.replicas[leader].start("")?;
@@ -164,8 +165,12 @@ fn guarantees_hold_when_the_leader_dies() {
         ensure!(output.status == 0, "{output:?}");
         let report: Value = serde_json::from_str(&output.out)?;
         let succeeded = report["legs"][0]["figures"][0]["succeeded"].as_u64().context("a count")?;
-        let slowest = report["legs"][0]["figures"][0]["latency"]["maxUs"].as_u64().context("a time")?;
-        ensure!(succeeded > 50 && slowest > 200_000, "the report shows no successful failover: {report}");
+        ensure!(succeeded > 50, "too few cycles succeeded: {report}");
+
+        let events = cluster.events().await?;
+        let leases_after_failover =
+            count_bench_events(&events, |event| event.to() == State::Busy && event.term > term_before_failover);
+        ensure!(leases_after_failover > 0, "the benchmark leased no worker from the new leader: {report}");
         Ok(())
     });
 }
