@@ -339,6 +339,14 @@ fn only_existing_pools_have_series_even_after_a_snapshot_install() {
         write_until_log_is_trimmed(cluster, &client, leader).await?;
         client.write(v1::DeletePoolRequest { name: "pools/pr-1".into(), ..Default::default() }).await?;
         write_until_log_is_trimmed(cluster, &client, leader).await?;
+
+        // A leader postpones a purge during each attempt to reach the follower, so it may still have the entries. The
+        // third replica has purged them already.
+        let to = u64::try_from((leader + 2) % 3)? + 1;
+        until("the third replica to take over", limits::WAIT, async || {
+            Ok(Some(client.request(v1::TransferLeaderRequest { to }).await?))
+        })
+        .await?;
         cluster.links()?.heal(|_| true);
 
         until("the pool's series to disappear", limits::WAIT, async || {
