@@ -71,7 +71,8 @@ impl<'a> Attempts<'a> {
     fn record<T>(&mut self, attempt: Result<Option<T>>) -> Result<Option<T>> {
         match attempt {
             Ok(Some(value)) => return Ok(Some(value)),
-            Ok(None) => {}
+            // An earlier attempt's error no longer explains the wait.
+            Ok(None) => self.last_error = None,
             Err(error) => self.last_error = Some(error),
         }
         if self.began.elapsed() <= self.timeout {
