@@ -67,8 +67,10 @@ impl Entry<'_> {
             (_, next) => (None, next.map(|next| next.audit.clone())),
         };
 
-        // An operator's request for Maintenance becomes a cordon. At earlier feature levels, so does a hold.
-        let is_replaced = |order: &PendingMove| order.then == TargetState::Maintenance;
+        // An operator's request for Maintenance becomes a cordon. At earlier feature levels, so does a hold. On a
+        // managed host the request stays, because a drain of the host would override a cordon and delete the machine.
+        let is_managed = self.state.host_of_agent(&worker.agent).is_some();
+        let is_replaced = |order: &PendingMove| order.then == TargetState::Maintenance && !is_managed;
         let replaced = worker.extensions().orders.iter().rfind(|order| is_replaced(order));
         let hold = if self.keeps_obligations() { replaced.map(|order| order.audit.clone()) } else { hold };
         if let Some(hold) = hold.filter(|_| worker.cordon.is_none()) {

@@ -194,7 +194,11 @@ impl Entry<'_> {
     /// Brings a worker back from Maintenance by resetting its failures and cleaning it, or cleans a free worker again.
     /// For a worker in another state, cancels any state change that an operator has scheduled for it.
     fn resume_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
-        self.state.change_worker(id, |worker| worker.revoke_orders(|_| true));
+        self.state.change_worker(id, |worker| {
+            // A completed retirement cannot be cancelled. Its order still shows whether a cordon came after it.
+            let has_retired = matches!(worker.state, WorkerState::Retired { reason: RetiredReason::Operator, .. });
+            worker.revoke_orders(|order| !has_retired || order.then != TargetState::Retired);
+        });
 
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         if worker.state.kind() == StateKind::Maintenance {

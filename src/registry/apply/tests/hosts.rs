@@ -260,6 +260,68 @@ fn the_later_of_a_cordon_and_a_retirement_wins_even_at_the_same_time() {
 }
 
 #[test]
+fn a_resume_does_not_end_the_hold_of_a_cordon() {
+    let mut group = managed_pool(1);
+    let host = group.running_host();
+    group.lease("w1", &[]).unwrap();
+    group.drain_host(&host).unwrap();
+    group.operate("w1", Operation::Cordon);
+    group.finish_job("w1", JobOutcome::Success);
+    assert_eq!(group.kind("w1"), StateKind::Retired);
+
+    group.operate("w1", Operation::Resume);
+    group.wait(PAST_BOOT_TIMEOUT);
+    assert_eq!(group.host(&host).state, HostState::Draining);
+
+    group.operate("w1", Operation::Uncordon);
+    group.settle();
+    assert_eq!(group.host(&host).state, HostState::Deleting);
+}
+
+#[test]
+fn maintenance_blocks_a_drain_after_the_agent_has_shut_down() {
+    for (is_busy, end) in [(false, Operation::Retire { now: false }), (true, Operation::Resume)] {
+        let mut group = managed_pool(1);
+        let host = group.running_host();
+        if is_busy {
+            group.lease("w1", &[]).unwrap();
+        }
+        group.operate("w1", Operation::Maintain { now: false });
+        let session = group.row("w1").session.unwrap();
+        group.operate("w1", Operation::Depart { session, now: false });
+        if is_busy {
+            group.finish_job("w1", JobOutcome::Success);
+        }
+        assert_eq!(group.kind("w1"), StateKind::Retired);
+
+        group.drain_host(&host).unwrap();
+        group.wait(PAST_BOOT_TIMEOUT);
+        assert_eq!(group.host(&host).state, HostState::Draining);
+
+        group.operate("w1", end);
+        group.settle();
+        assert_eq!(group.host(&host).state, HostState::Deleting);
+    }
+}
+
+#[test]
+fn a_managed_worker_returns_in_maintenance_after_its_agent_has_shut_down() {
+    let mut group = managed_pool(1);
+    let host = group.running_host();
+    group.operate("w1", Operation::Maintain { now: false });
+    let session = group.row("w1").session.unwrap();
+    group.operate("w1", Operation::Depart { session, now: false });
+
+    group.open(&[("w1", Labels::new()), ("w2", Labels::new())]);
+    if group.kind("w1") == StateKind::Cleaning {
+        group.report("w1");
+    }
+
+    assert_eq!(group.kind("w1"), StateKind::Maintenance);
+    assert!(group.usage(&host).is_held);
+}
+
+#[test]
 fn a_host_is_idle_only_while_it_is_connected_and_has_no_job() {
     let mut group = managed_pool(1);
     let host = group.running_host();
