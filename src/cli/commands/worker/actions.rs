@@ -271,8 +271,17 @@ async fn resolve_target_workers(
         if workers.is_empty() {
             return Err(no_match_error(client, args).await);
         }
-        let targets = workers.into_iter().filter(|worker| action.applies_to(worker));
-        return Ok(targets.map(|worker| (worker.name.clone(), worker)).collect());
+
+        let (targets, skipped): (Vec<_>, Vec<_>) = workers.into_iter().partition(|worker| action.applies_to(worker));
+        if targets.is_empty() && skipped.iter().all(|worker| worker.state() == State::Retired && !may_return(worker)) {
+            let names = skipped.iter().map(|worker| short_name(&worker.name).to_owned());
+            let names = formatting::join_names_with_limit(names, MAX_LISTED_NAMES);
+            streams::print_note(format_args!(
+                "warning: nothing was changed, because all selected workers are retired: {names}. To end a hold on a \
+                 managed host, name the worker."
+            ));
+        }
+        return Ok(targets.into_iter().map(|worker| (worker.name.clone(), worker)).collect());
     }
 
     let mut targets = BTreeMap::new();
