@@ -304,7 +304,7 @@ pub(crate) struct MaintenanceArgs {
     /// End a current lease now instead of waiting for the job
     #[arg(long)]
     pub(crate) now: bool,
-    /// Stop the job but skip cleaning, so that you can examine its files. They are kept for at most the pool's
+    /// Skip cleaning when the job ends, so that you can examine its files. They are kept for at most the pool's
     /// retention.hold_max_age setting
     #[arg(long)]
     pub(crate) hold: bool,
