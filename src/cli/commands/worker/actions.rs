@@ -273,12 +273,12 @@ async fn resolve_target_workers(
         }
 
         let (targets, skipped): (Vec<_>, Vec<_>) = workers.into_iter().partition(|worker| action.applies_to(worker));
-        if targets.is_empty() && skipped.iter().all(|worker| worker.state() == State::Retired && !may_return(worker)) {
+        if targets.is_empty() && skipped.iter().all(|worker| worker.state() == State::Retired) {
             let names = skipped.iter().map(|worker| short_name(&worker.name).to_owned());
             let names = formatting::join_names_with_limit(names, MAX_LISTED_NAMES);
             streams::print_note(format_args!(
-                "warning: nothing was changed, because all selected workers are retired: {names}. To end a hold on a \
-                 managed host, name the worker."
+                "warning: nothing was changed, because all selected workers are retired: {names}. Some actions apply \
+                 to a retired worker only if you name it."
             ));
         }
         return Ok(targets.into_iter().map(|worker| (worker.name.clone(), worker)).collect());
