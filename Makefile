@@ -168,7 +168,7 @@ test-release:
 ## Install, upgrade and remove the package on machines that boot systemd; as root (SUITE=trixie)
 test-package: package
 	.ci/deps package-test
-	.ci/releases 0.2.0 0.3.0 0.4.0
+	.ci/releases 0.2.0 0.3.0 0.4.0 0.5.0
 	SUITE=$(SUITE) tests/package/test "$(TARGET)/package"
 	src/clients/python/versions
 

@@ -9,7 +9,7 @@ import pytest
 from containers import USER, Container, find_package
 from deployment import AGENT, INSTALLATION, Deployment, maintenance
 
-RELEASES = ["0.2.0", "0.3.0", "0.4.0"]
+RELEASES = ["0.2.0", "0.3.0", "0.4.0", "0.5.0"]
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -92,7 +92,7 @@ def test_commands_work_through_one_address(cluster, tmp_path, endpoint):
 
 
 @pytest.mark.routes("dialed")
-@pytest.mark.parametrize("release", ["00c7b759", "382ab7a2", "deefe304", "bf958dff", "baf826c1"])
+@pytest.mark.parametrize("release", ["00c7b759", "382ab7a2", "deefe304", "bf958dff", "baf826c1", "95dcbec2"])
 def test_released_agents_need_no_change(cluster, release):
     pool = f"release-{release}"
     agent = cluster.add_agent(pool, executable=released_executable(release))

@@ -35,6 +35,7 @@ const RELEASED_TEMPLATES: &[&str] = &[
     "4fa3f2f796c6f2ae", // agent.toml of 0.3.0
     "5202c053b89ff02f", // server.toml of 0.4.0
     "ce25e9b47a806322", // agent.toml of 0.4.0
+    "9b4fc31f8d266837", // agent.toml of 0.5.0
 ];
 
 /// A daemon's settings file as it is before joining. `C` is the daemon's type for its settings.

@@ -9,6 +9,7 @@
 mod release_00c7b759;
 mod release_23df20b;
 mod release_382ab7a2;
+mod release_95dcbec2;
 mod release_baf826c1;
 mod release_bf958dff;
 mod release_deefe304;
