@@ -133,7 +133,7 @@ pub const TOKENS_PER_MILLISECOND_BITS: u32 = 20;
 /// the same state in every release.
 pub const FEATURE_LEVEL_FIRST: u32 = 1;
 /// The highest feature level that this build supports.
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 /// The feature level from which the current Raft voters are the replicas that compare checksums of their state. Below
 /// it, the cluster's original voters do, because release 0.1.0 ignores log entries that change the membership.
 pub const MEMBER_DIGESTS_LEVEL: u32 = 2;
