@@ -615,12 +615,21 @@ pub enum Operation {
         /// delay, or to any delay if this is `None`.
         deadline: Option<crate::time::LogTime>,
     },
+    /// Performs another operation, and says how its worker was chosen. Requires
+    /// [`ORDER_SOURCES_LEVEL`](crate::limits::ORDER_SOURCES_LEVEL).
+    WithSource {
+        /// The way in which the operator chose the worker.
+        source: crate::model::worker::Source,
+        /// The operation to perform.
+        operation: Box<Operation>,
+    },
 }
 
 impl Operation {
     fn feature_level(&self) -> u32 {
         match self {
             Self::OfLease { operation, .. } => limits::LEASE_ORDERS_LEVEL.max(operation.feature_level()),
+            Self::WithSource { operation, .. } => limits::ORDER_SOURCES_LEVEL.max(operation.feature_level()),
             Self::Depart { .. } => limits::DEPARTURES_LEVEL,
             Self::ConfirmStopped { .. } => limits::SCHEDULERS_LEVEL,
             _ => 0,

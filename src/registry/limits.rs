@@ -219,6 +219,12 @@ pub const HOST_FAILURES_LEVEL: u32 = 7;
 /// The feature level from which a pool records the jobs that it turns away, how its jobs end, and why its last worker
 /// retired.
 pub(crate) const POOL_ACTIVITY_LEVEL: u32 = 7;
+/// The feature level from which each reason that keeps a worker out of service is a separate record with its source, so
+/// that undoing one order leaves the others in force. From this level, a managed host also waits for former holders.
+pub const ORDER_SOURCES_LEVEL: u32 = 8;
+/// The number of obligations at which a worker accepts no orders from further selections. They share the worker's row,
+/// which every change of its state rewrites.
+pub(crate) const OBLIGATIONS_PER_WORKER_MAX: usize = if cfg!(test) { 8 } else { 64 };
 /// The number of removed workers and unclaimed resources whose obligations are kept. Each takes a few hundred bytes.
 pub(crate) const INHERITANCES_MAX: usize = if cfg!(test) { 3 } else { 100_000 };
 /// The maximum number of unread results of detached jobs that are recorded for a host. Every heartbeat lists them, and

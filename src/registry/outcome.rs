@@ -102,6 +102,17 @@ pub enum Outcome {
         /// The worker's state after the command.
         state: StateKind,
     },
+    /// An uncordon or a resume removed obligations. Below feature level 8, the outcome is [`Self::Operated`].
+    Revoked {
+        /// The affected worker.
+        worker: WorkerId,
+        /// The worker's new version number, which serves as its etag.
+        generation: u64,
+        /// The worker's state after the command.
+        state: StateKind,
+        /// The obligations that the command removed.
+        removed: Vec<crate::model::worker::Obligation>,
+    },
     /// A job key (the label that groups related jobs) was unblocked, so its jobs can acquire workers again.
     JobKeyUnfenced {
         /// The pool in which the key was blocked.
@@ -349,6 +360,9 @@ impl fmt::Display for Outcome {
             Self::Moved { worker, to } => write!(f, "moved {worker} to={to}"),
             Self::Operated { worker, generation, state } => {
                 write!(f, "operated {worker} generation={generation} state={state}")
+            }
+            Self::Revoked { worker, generation, state, removed } => {
+                write!(f, "operated {worker} generation={generation} state={state} removed={}", removed.len())
             }
             Self::JobKeyUnfenced { pool, key } => write!(f, "job key unfenced {pool} key={key}"),
             Self::ProbeResumed { pool, probe } => write!(f, "probe resumed {pool} probe={probe}"),

@@ -22,6 +22,7 @@ pub mod job;
 pub mod lease;
 pub mod log;
 pub mod needs;
+pub mod obligation;
 pub mod plan;
 pub mod pool;
 pub mod pool_settings;

@@ -14,7 +14,7 @@
 use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
-use crate::model::worker::{Cause, MaintenanceReason, OrderKind, RetiredReason, StateKind, Step, WorkerState};
+use crate::model::worker::{Cause, MaintenanceReason, ObligationKind, RetiredReason, StateKind, Step, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::store::index::deadline;
@@ -55,7 +55,7 @@ impl Entry<'_> {
                 worker.retries = worker.retries.saturating_add(retry_increment);
             }
             if ends_hold {
-                worker.revoke_orders(|order| order.kind() == OrderKind::Hold);
+                worker.end_obligations(&ObligationKind::Hold);
             }
             if ends_quarantine {
                 worker.clear_failed_jobs();

@@ -5,20 +5,16 @@
 //!
 //! * Only the live session of a worker's own agent can give the worker up.
 //! * A departure never makes a worker more available than it was. A retirement that an operator requested or that a
-//!   reuse limit demands stays permanent, and a worker that an operator took out of service returns cordoned or held.
+//!   reuse limit demands stays permanent, and every other order is still in force when the worker returns.
 
 use crate::command::Operation;
-use crate::event::Note;
 use crate::id::WorkerId;
 use crate::limits;
-use crate::model::worker::{
-    AuditInfo, Cause, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, TargetState, Worker, WorkerState,
-};
+use crate::model::worker::{AuditInfo, MoveOrigin, RetiredReason, Step, TargetState, Worker, WorkerState};
 use crate::refusal::Refusal;
 use crate::store::state::State;
 
 use super::entry::{Entry, TransitionDetail};
-use super::leases::LeaseEndDetails;
 
 impl State {
     /// Returns `true` if an operator may let another agent register a worker under this worker's name, because the
@@ -51,7 +47,9 @@ impl Entry<'_> {
                 Some(_) => Err(Refusal::AlreadyRegistered { worker: worker.id.clone(), owner: worker.agent.clone() }),
                 None => Err(Refusal::SessionEnded { session: *session, current: None }),
             },
-            Operation::OfLease { operation, .. } => self.check_departure(worker, operation),
+            Operation::OfLease { operation, .. } | Operation::WithSource { operation, .. } => {
+                self.check_departure(worker, operation)
+            }
             _ => Ok(()),
         }
     }
@@ -60,47 +58,14 @@ impl Entry<'_> {
     /// the cleaning ends. If `now` is `true`, the lease is ended immediately.
     pub(super) fn depart_worker(&mut self, id: &WorkerId, now: bool, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let kind = worker.state.kind();
-        let (retirement, hold) = match (&worker.state, worker.pending_move.as_deref()) {
-            (WorkerState::Maintenance(maintenance), _) => (None, maintenance.audit.clone()),
-            (_, Some(next)) if next.then == TargetState::Retired => (Some(next.clone()), None),
-            (_, next) => (None, next.map(|next| next.audit.clone())),
-        };
-
-        // An operator's request for Maintenance becomes a cordon. At earlier feature levels, so does a hold. On a
-        // managed host the request stays, because a drain of the host would override a cordon and delete the machine.
         let is_managed = self.state.host_of_agent(&worker.agent).is_some();
-        let is_replaced = |order: &PendingMove| order.then == TargetState::Maintenance && !is_managed;
-        let replaced = worker.extensions().orders.iter().rfind(|order| is_replaced(order));
-        let hold = if self.keeps_obligations() { replaced.map(|order| order.audit.clone()) } else { hold };
-        if let Some(hold) = hold.filter(|_| worker.cordon.is_none()) {
-            self.state.change_worker(id, |worker| worker.cordon = Some(Box::new(hold)));
-        }
-        self.state.edit_worker(id).edit_extensions(|fields| fields.orders.retain(|order| !is_replaced(order)));
-
-        let is_new = retirement.is_none();
-        let next = retirement.unwrap_or_else(|| PendingMove {
-            then: TargetState::Retired,
-            by: MoveOrigin::Agent,
-            audit: audit.clone(),
-        });
-        if !matches!(kind, StateKind::Busy | StateKind::Cleaning) {
-            return self.retire_immediately(id, next.by, next.audit);
+        let is_announced = worker.pending_move.as_ref().is_some_and(|next| next.then == TargetState::Retired);
+        if !is_announced {
+            self.announce_move(id, TargetState::Retired, &audit);
         }
 
-        if is_new {
-            let note = Note::NextOrdered {
-                then: TargetState::Retired,
-                actor: audit.actor.clone(),
-                because: audit.reason.clone(),
-            };
-            self.emit_worker_note(id, note);
-            self.state.change_worker(id, |worker| worker.pending_move = Some(Box::new(next)));
-            self.restart_run_if_scope_changed(id);
-        }
-        if kind == StateKind::Busy && now {
-            self.end_lease(id, Cause::Revoked, LeaseEndDetails { audit: Some(audit), ..LeaseEndDetails::default() });
-        }
+        self.state.change_worker(id, |worker| worker.add_departure(audit.clone(), is_managed));
+        self.follow_new_order(id, now, audit);
     }
 
     /// Retires a Lost worker whose agent had announced its departure, as when a spot host is switched off before its

@@ -153,6 +153,7 @@ impl<'a> Entry<'a> {
     ) -> WorkerState {
         let moment = self.moment;
         let kind = to.kind();
+        let has_records = self.has_obligation_records();
         let (left, agent, session, elapsed) = self.state.change_worker(id, |worker| {
             let from = worker.state.kind();
             assert_eq!(next(from, step), Some(kind), "{id}: no step {step} from {from}");
@@ -167,10 +168,12 @@ impl<'a> Entry<'a> {
             } else if let WorkerState::Busy(lease) = &to {
                 worker.token = lease.epoch;
             }
-            if kind == StateKind::Maintenance && detail.audit.is_some() {
+            let left = std::mem::replace(&mut worker.state, to);
+            if has_records {
+                worker.update_obligations_for_state();
+            } else if kind == StateKind::Maintenance && detail.audit.is_some() {
                 worker.complete_drain_order();
             }
-            let left = std::mem::replace(&mut worker.state, to);
             (left, worker.agent.clone(), worker.session, moment.since(since))
         });
 

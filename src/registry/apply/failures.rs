@@ -81,7 +81,7 @@ impl Entry<'_> {
             }
             return;
         }
-        if self.state.change_worker(id, |worker| worker.record_declaration(declared)) {
+        if self.add_declaration(id, declared, cleaning.job.as_ref()) {
             self.state.edit_worker(id).generation += u64::from(self.keeps_obligations());
             self.emit_worker_note(id, Note::Declared { declared, job: cleaning.job.clone() });
         }

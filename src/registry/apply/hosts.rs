@@ -20,11 +20,11 @@ use crate::id::{AccountId, AgentId, PoolId, SecretHash, WorkerId};
 use crate::limits;
 use crate::model::account::{Account, Role, Scope};
 use crate::model::host::{FleetFailure, Host, HostAction, HostChange, HostId, HostRules, HostState};
-use crate::model::worker::{MoveOrigin, StateKind, TargetState, Worker};
+use crate::model::worker::{HostHold, MoveOrigin, Source, StateKind, TargetState, Worker};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::scheduling::hosts::is_kept_by_operator;
 use crate::scheduling::selector::Labels;
+use crate::time::LogTime;
 use crate::violation::Violations;
 
 use super::entry::{Entry, validate_actor_and_reason};
@@ -224,19 +224,27 @@ impl Entry<'_> {
     fn override_cordons(&mut self, id: &HostId, actor: &Arc<str>, reason: &Arc<str>) {
         let host = self.state.hosts.get(id).expect("the caller has found the host");
         let workers = host.agent.iter().flat_map(|agent| self.state.workers_of(agent));
-        let cordoned = workers.filter(|worker| self.state.holds_host(worker) && !is_kept_by_operator(worker));
+        let cordoned =
+            workers.filter(|worker| self.state.holds_host(worker) && worker.host_hold() == Some(HostHold::Cordon));
 
         for worker in cordoned.map(|worker| worker.id.clone()).collect::<Vec<_>>() {
-            self.operate(&worker, &Operation::Retire { now: false }, actor, reason, None)
-                .expect("a worker that holds its host can be retired");
+            self.retire_for_host(&worker, actor, reason);
         }
+    }
+
+    /// Retires a worker after its lease, because its host is being drained.
+    fn retire_for_host(&mut self, id: &WorkerId, actor: &Arc<str>, reason: &Arc<str>) {
+        let retire =
+            Operation::WithSource { source: Source::System, operation: Box::new(Operation::Retire { now: false }) };
+        self.operate(id, &retire, actor, reason, None)
+            .expect("a worker that holds its host or is not Retired can be retired");
     }
 
     /// Retires the workers of a Draining host, each after its lease. `wait` decides whether to skip the workers that an
     /// operator holds.
     ///
-    /// Moves the host to Deleting once all its workers are Retired. An operator's hold or unread results can delay
-    /// that.
+    /// Moves the host to Deleting once all its workers are Retired. An operator's hold, a former holder or unread
+    /// results can delay that.
     fn retire_workers_of_host(&mut self, id: &HostId, wait: DrainWait, actor: &Arc<str>) {
         let host = self.state.hosts.get(id).expect("the caller has found the host");
         let agent = host.agent.clone().expect("a Draining host has an agent");
@@ -256,18 +264,24 @@ impl Entry<'_> {
         });
         let workers: Vec<WorkerId> = workers.map(|worker| worker.id.clone()).collect();
         for worker in workers {
-            self.operate(&worker, &Operation::Retire { now: false }, actor, &reason, None)
-                .expect("a worker that holds its host or is not Retired can be retired");
+            self.retire_for_host(&worker, actor, &reason);
         }
 
         let mut deadline = self.now() + self.host_rules(&id.0).boot_timeout;
         if self.state.workers_of(&agent).all(|worker| is_retired(worker) && !self.state.holds_host(worker)) {
-            match self.end_of_wait_for_results(id, &agent) {
+            let holders_stop_by = self.end_of_handovers(&agent).filter(|_| wait != DrainWait::Nothing);
+            match self.end_of_wait_for_results(id, &agent).max(holders_stop_by) {
                 Some(end) => deadline = deadline.min(end),
                 None => return self.begin_deletion(id, actor),
             }
         }
         self.state.change_host(id, |host| host.deadline = Some(deadline));
+    }
+
+    /// Returns the time until which a former holder may still be using one of the agent's workers.
+    fn end_of_handovers(&self, agent: &AgentId) -> Option<LogTime> {
+        let deadlines = self.state.workers_of(agent).filter_map(|worker| self.state.handover_deadline(&worker.id));
+        deadlines.max().filter(|_| self.has_feature_level(limits::ORDER_SOURCES_LEVEL))
     }
 
     fn begin_deletion(&mut self, id: &HostId, actor: &Arc<str>) {

@@ -9,7 +9,7 @@ use crate::id::{AgentId, WorkerId};
 use crate::limits;
 use crate::model::handover::FormerHolder;
 use crate::model::inheritance::{Heir, Inheritance};
-use crate::model::worker::{Obligations, TargetState, WorkerState};
+use crate::model::worker::{Obligations, WorkerState};
 
 use super::entry::Entry;
 
@@ -32,14 +32,14 @@ impl Entry<'_> {
     pub(super) fn keep_obligations_after_removal(&mut self, id: &WorkerId) -> Option<Arc<str>> {
         if let Some(worker) = self.state.workers.get(id).filter(|worker| worker.resource().is_some()) {
             // An order to retire does not pass with the resource, so it must stay with the worker's name.
-            let mut retirements = worker.obligations().orders;
-            retirements.retain(|order| order.then == TargetState::Retired);
+            let retirements = worker.obligations().only_retirement();
 
             self.detach_resource(id);
             self.clear_inherited_obligations(id);
-            for order in retirements {
-                self.state.change_worker(id, |worker| worker.add_order(order));
-            }
+            self.state.change_worker(id, |worker| {
+                retirements.orders.into_iter().for_each(|order| worker.add_order(order));
+                retirements.records.into_iter().for_each(|record| worker.add_obligation(record));
+            });
         }
 
         // The name of a managed host's worker never returns, and a deleted pool takes its workers' names with it.

@@ -208,9 +208,7 @@ impl Entry<'_> {
 /// Postpones a worker's deadlines by `shift`, the amount by which a restore from backup advanced the replicated clock.
 /// Cleaning, Ready and Available workers get their deadlines later, when the restore ends their agents' sessions.
 fn postpone_worker_deadlines(worker: &mut Worker, now: LogTime, shift: Millis) {
-    if let Some(drain) = &mut worker.drain {
-        drain.deadline = drain.deadline + shift;
-    }
+    worker.postpone_obligations(shift);
     let drained = worker.drain.as_ref().map_or(LogTime::MAX, |drain| drain.deadline);
     match &mut worker.state {
         WorkerState::Busy(lease) => {

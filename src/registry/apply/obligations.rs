@@ -3,20 +3,50 @@
 //! `model/worker/obligations.rs` lists the obligations. Nothing here applies below
 //! [`OBLIGATIONS_LEVEL`](limits::OBLIGATIONS_LEVEL).
 
+mod level7;
+
 use crate::event::Note;
 use crate::id::{JobId, Token, WorkerId};
 use crate::limits;
-use crate::model::lease::JobOutcome;
-use crate::model::worker::{
-    Cause, MaintenanceReason, MoveOrigin, Obligations, PendingMove, StateKind, Step, TargetState, Verdict, Worker,
-    WorkerState,
-};
+use crate::model::lease::{Declaration, JobOutcome};
+use crate::model::worker::{Cause, MaintenanceReason, Obligation, Obligations, Step, Worker, WorkerState};
 
 use super::entry::{Entry, TransitionDetail};
 
 impl Entry<'_> {
     pub(super) fn keeps_obligations(&self) -> bool {
         self.has_feature_level(limits::OBLIGATIONS_LEVEL)
+    }
+
+    /// Returns `true` if each obligation is stored as a record with its source.
+    pub(super) fn has_obligation_records(&self) -> bool {
+        self.has_feature_level(limits::ORDER_SOURCES_LEVEL)
+    }
+
+    /// Stores a job's declaration on its worker. Returns `false` if the worker already has one of this kind.
+    pub(super) fn add_declaration(&mut self, id: &WorkerId, declared: Declaration, job: Option<&JobId>) -> bool {
+        if !self.has_obligation_records() {
+            return self.state.change_worker(id, |worker| worker.record_declaration(declared));
+        }
+
+        let record = Obligation::declaration(declared, job, self.now());
+        self.state.change_worker(id, |worker| {
+            let is_new = worker.records().iter().all(|earlier| earlier.kind != record.kind);
+            if is_new {
+                worker.add_obligation(record);
+            }
+            is_new
+        })
+    }
+
+    /// Returns a job's declaration in the form in which it can be passed to any worker or resource.
+    fn declaration_to_pass_on(&self, declared: Declaration, job: &JobId) -> Obligations {
+        if self.has_obligation_records() {
+            let records = vec![Obligation::declaration(declared, Some(job), self.now())];
+            Obligations { records, ..Obligations::default() }
+        } else {
+            Obligations { declared: Some(declared), ..Obligations::default() }
+        }
     }
 
     /// Records that the worker owes a cleaning for the lease that is ending, and what its holder has declared.
@@ -57,7 +87,7 @@ impl Entry<'_> {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let last = worker.last_lease.as_ref().expect("the caller has found the ended lease");
         let epoch = last.epoch;
-        let job = Some(last.job.clone());
+        let job = last.job.clone();
         let Some(declared) = outcome.declares().filter(|it| !worker.has_recorded_declaration(epoch, *it)) else {
             return false;
         };
@@ -65,19 +95,20 @@ impl Entry<'_> {
         let former_resource = worker.extensions().former_resource.clone();
         let may_still_have_resource = worker.resource().is_none() && worker.session.is_some();
         self.state.edit_worker(id).edit_extensions(|fields| fields.last_declaration = Some((epoch, declared)));
-        self.emit_worker_note(id, Note::Declared { declared, job });
+        let declaration = self.declaration_to_pass_on(declared, &job);
+        self.emit_worker_note(id, Note::Declared { declared, job: Some(job) });
         if self.spec(id).failure_options.advisory_declarations {
             return true;
         }
 
         if former_resource.is_none() || may_still_have_resource {
-            self.impose_obligations(id, Obligations { declared: Some(declared), ..Obligations::default() });
+            self.impose_obligations(id, declaration.clone());
         }
         if let Some(new_name) = self.latest_name(id) {
-            self.impose_obligations(&new_name, Obligations { declared: Some(declared), ..Obligations::default() });
+            self.impose_obligations(&new_name, declaration.clone());
         }
         if let Some(resource) = former_resource {
-            self.declare_resource(id, resource, declared);
+            self.declare_resource(id, resource, declaration);
         }
         true
     }
@@ -102,8 +133,10 @@ impl Entry<'_> {
             return;
         }
 
+        let feature_level = self.state.feature_level();
+        let now = self.now();
         self.state.change_worker(id, |worker| {
-            worker.add_obligations(obligations);
+            worker.add_obligations(obligations, feature_level, now);
             worker.generation += 1;
         });
         self.recheck_if_free(id);
@@ -121,44 +154,12 @@ impl Entry<'_> {
         }
     }
 
-    /// Stores the obligations that earlier feature levels expressed only through each worker's state.
-    pub(super) fn upgrade_obligations(&mut self) {
-        let affected = self.state.workers().filter(|it| order_in_state(it).is_some() || seems_uncleaned(it));
-        let affected: Vec<_> = affected.map(|worker| worker.id.clone()).collect();
-
-        for id in &affected {
-            let worker = self.state.edit_worker(id);
-            if let Some(order) = order_in_state(worker) {
-                worker.add_order(order);
-            }
-
-            if let Some(last) = worker.last_lease.as_ref().filter(|_| seems_uncleaned(worker)) {
-                let job = (last.epoch, last.job.clone());
-                let declaration = worker.declared().map(|declared| (last.epoch, declared));
-                worker.edit_extensions(|fields| {
-                    fields.uncleaned_job = Some(job);
-                    fields.last_declaration = declaration;
-                });
-            }
+    /// Converts the cordons, orders and declarations of earlier feature levels to records. Those of removed workers are
+    /// converted when a successor inherits them.
+    pub(super) fn upgrade_to_obligation_records(&mut self) {
+        let affected = self.state.workers().filter(|worker| worker.needs_upgrade_to_records());
+        for id in affected.map(|worker| worker.id.clone()).collect::<Vec<_>>() {
+            self.state.change_worker(&id, Worker::upgrade_to_records);
         }
     }
-}
-
-/// Infers which operator action is in effect from the worker's pending move or Maintenance state. Returns `None` if
-/// there is none.
-fn order_in_state(worker: &Worker) -> Option<PendingMove> {
-    let WorkerState::Maintenance(maintenance) = &worker.state else {
-        return worker.pending_move.as_deref().filter(|order| order.by != MoveOrigin::Agent).cloned();
-    };
-
-    let then = if maintenance.reason == MaintenanceReason::Held { TargetState::Held } else { TargetState::Maintenance };
-    Some(PendingMove { then, by: MoveOrigin::Operator, audit: maintenance.audit.clone()? })
-}
-
-/// Returns `true` unless the worker's last receipt proves that it was cleaned after its last job.
-fn seems_uncleaned(worker: &Worker) -> bool {
-    let Some(last) = worker.last_lease.as_ref().filter(|_| worker.state.kind() != StateKind::Busy) else {
-        return false;
-    };
-    worker.closed.as_ref().is_none_or(|closed| closed.run < last.epoch || closed.verdict != Verdict::Clean)
 }

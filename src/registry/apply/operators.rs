@@ -1,7 +1,8 @@
 //! Applies operator actions on workers: cordon, drain, maintenance, hold, resume, retire and release.
 //!
-//! If the worker is leased or being cleaned, the action is stored as a pending move, which is taken in place of Ready
-//! when cleaning ends. An action never sets a state directly; each is a step of the transition table.
+//! An action adds or removes obligations, and then makes the worker's state follow them. `model/worker/obligations.rs`
+//! decides what they demand. If the worker is leased or being cleaned, a move waits until its cleaning ends. An action
+//! never sets a state directly; each is a step of the transition table.
 //!
 //! An action also affects a cleaning in progress: a hold replaces the open run with one that only stops the job, and a
 //! resume replaces it with a full one. The new run's token makes the agent abort the old run, which does not count as
@@ -11,20 +12,24 @@
 //!
 //! * Every action records its actor and reason, and increments the worker's generation.
 
+mod level7;
+
 use std::sync::Arc;
 
 use crate::command::Operation;
 use crate::event::Note;
 use crate::id::WorkerId;
 use crate::limits;
+use crate::model::failure_policy::NoRetryReason;
 use crate::model::worker::{
-    AuditInfo, Cause, Drain, MaintenanceReason, MoveOrigin, PendingMove, RetiredReason, StateKind, Step, TargetState,
-    Worker, WorkerState,
+    AuditInfo, Cause, MaintenanceReason, Obligation, ObligationKind, PendingMove, RetiredReason, Source, StateKind,
+    Step, TargetState, Undo, UndoCommand, Worker, WorkerState,
 };
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
+use crate::violation::Violations;
 
 use super::cleaning::CleaningStartDetails;
 use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};
@@ -45,6 +50,7 @@ impl Entry<'_> {
         let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         check_etag(etag, worker.generation)?;
+        check_source(worker, operation)?;
         check_lease_condition(worker, operation)?;
         self.check_departure(worker, operation)?;
         if !is_operation_allowed(self.state, worker, operation) {
@@ -52,182 +58,265 @@ impl Entry<'_> {
         }
 
         let audit = AuditInfo { actor: actor.clone(), reason: reason.clone(), at: self.now() };
-        if self.has_feature_level(limits::HOST_FAILURES_LEVEL) && self.state.holds_host(worker) {
-            // The action may end the hold without changing the worker's state.
+        let may_end_hold = self.has_feature_level(limits::HOST_FAILURES_LEVEL) && self.state.holds_host(worker);
+        if may_end_hold || self.has_obligation_records() {
+            // The action may end a hold or a handover, or cancel a retirement, without changing the worker's state.
             let agent = worker.agent.clone();
             self.wake_draining_host(&agent);
         }
         self.state.change_worker(id, |worker| worker.generation += 1);
-        self.execute_operation(id, operation, audit);
+        let mut removed = Vec::new();
+        if self.has_obligation_records() {
+            removed = self.execute_operation(id, operation, &Source::Unknown, audit);
+        } else {
+            self.execute_before_level_8(id, operation, audit);
+        }
 
         let worker = self.state.workers.get(id).expect("an operator action does not remove the worker");
         let generation = worker.generation;
         let state = worker.state.kind();
-        Ok(Outcome::Operated { worker: id.clone(), generation, state })
+        Ok(if removed.is_empty() {
+            Outcome::Operated { worker: id.clone(), generation, state }
+        } else {
+            Outcome::Revoked { worker: id.clone(), generation, state, removed }
+        })
     }
 
-    fn execute_operation(&mut self, id: &WorkerId, operation: &Operation, audit: AuditInfo) {
+    /// Executes an operation that the worker's state allows, and returns the obligations that it has removed.
+    fn execute_operation(
+        &mut self,
+        id: &WorkerId,
+        operation: &Operation,
+        source: &Source,
+        audit: AuditInfo,
+    ) -> Vec<Obligation> {
         match operation {
-            Operation::Cordon => self.cordon_worker(id, audit),
-            Operation::Uncordon => self.uncordon_worker(id, audit),
-            Operation::Drain { within, then } => self.drain_worker(id, *within, *then, audit),
-            Operation::Maintain { now } => self.request_state_change(id, TargetState::Maintenance, *now, audit),
-            Operation::Retire { now } => self.request_state_change(id, TargetState::Retired, *now, audit),
-            Operation::Hold { now } => self.request_state_change(id, TargetState::Held, *now, audit),
+            Operation::Cordon => self.cordon_worker(id, source, audit),
+            Operation::Drain { within, then } => self.drain_worker(id, *within, *then, source, audit),
+            Operation::Maintain { now } => self.order_move(id, TargetState::Maintenance, *now, source, audit),
+            Operation::Retire { now } => self.order_move(id, TargetState::Retired, *now, source, audit),
+            Operation::Hold { now } => self.order_move(id, TargetState::Held, *now, source, audit),
             Operation::Depart { now, .. } => self.depart_worker(id, *now, audit),
-            Operation::Resume => self.resume_worker(id, audit),
             Operation::ConfirmStopped { .. } => self.override_handover(id, audit),
-            Operation::Release => {
-                self.state
-                    .change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.released = Some(audit.clone())));
-                self.emit_worker_note(id, Note::Released { actor: audit.actor, because: audit.reason });
-            }
-            Operation::OfLease { operation, .. } => self.execute_operation(id, operation, audit),
+            Operation::Release => self.release_worker(id, audit),
+            Operation::Uncordon => return self.uncordon_worker(id, source, audit),
+            Operation::Resume => return self.resume_worker(id, source, audit),
+            Operation::OfLease { operation, .. } => return self.execute_operation(id, operation, source, audit),
+            Operation::WithSource { source, operation } => return self.execute_operation(id, operation, source, audit),
         }
+        Vec::new()
     }
 
-    fn cordon_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
-        let actor = audit.actor.clone();
-        let because = audit.reason.clone();
-        self.emit_worker_note(id, Note::Cordoned { actor, because });
+    fn release_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
+        self.state.change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.released = Some(audit.clone())));
+        self.emit_worker_note(id, Note::Released { actor: audit.actor, because: audit.reason });
+    }
+
+    fn cordon_worker(&mut self, id: &WorkerId, source: &Source, audit: AuditInfo) {
+        self.emit_worker_note(id, Note::Cordoned { actor: audit.actor.clone(), because: audit.reason.clone() });
         self.withdraw_from_available(id);
-        self.state.change_worker(id, |worker| worker.set_cordon(audit));
-    }
 
-    /// Removes a worker's cordon, so that it can be leased again. The worker becomes Available only through a later
-    /// command from the leader, which checks that its last cleaning is still recent enough.
-    fn uncordon_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
-        self.state.change_worker(id, |worker| {
-            // A drain without a cordon is a preemption rather than an operator's drain, so it stays.
-            if worker.cordon.take().is_some() {
-                worker.drain = None;
-            }
-            worker.revoke_orders(|order| order.by == MoveOrigin::Drain);
-        });
-        self.emit_worker_note(id, Note::Uncordoned { actor: audit.actor, because: audit.reason });
-        self.restart_run_if_scope_changed(id);
+        let cordon = Obligation::new(ObligationKind::Cordon, source.clone(), audit);
+        self.state.change_worker(id, |worker| worker.add_obligation(cordon));
     }
 
     /// Cordons a worker and schedules its lease to end after `within`, when the worker is cleaned and moves to the
-    /// state `then`. The lease does not end before its current expiry time, unless `within` is zero.
-    fn drain_worker(&mut self, id: &WorkerId, within: Millis, then: TargetState, audit: AuditInfo) {
+    /// state `then`.
+    fn drain_worker(&mut self, id: &WorkerId, within: Millis, then: TargetState, source: &Source, audit: AuditInfo) {
+        let deadline = self.announce_drain(id, within, then, &audit);
+        self.withdraw_from_available(id);
+
+        self.state.change_worker(id, |worker| {
+            let mut drain = Obligation::new(ObligationKind::Drain, source.clone(), audit.clone());
+            drain.deadline = worker.lease().map(|_| deadline);
+            worker.add_drain(drain, then);
+        });
+        if then == TargetState::Ready {
+            self.restart_run_if_scope_changed(id);
+        } else {
+            self.follow_new_order(id, false, audit);
+        }
+    }
+
+    /// Emits the event of a drain, and returns its deadline. That is no earlier than the lease's current expiry time,
+    /// unless `within` is zero.
+    fn announce_drain(&mut self, id: &WorkerId, within: Millis, then: TargetState, audit: &AuditInfo) -> LogTime {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let granted = worker.lease().filter(|_| within > Millis(0)).map_or(LogTime(0), |lease| lease.deadline);
         let deadline = granted.max(self.now() + within);
+
         let actor = audit.actor.clone();
         let because = audit.reason.clone();
         self.emit_worker_note(id, Note::Draining { deadline, then, actor, because });
-        self.withdraw_from_available(id);
-        self.state.change_worker(id, |worker| {
-            worker.set_cordon(audit.clone());
-            if worker.lease().is_some() {
-                worker.drain = Some(Box::new(Drain { deadline, audit: audit.clone() }));
-            }
-        });
-        match then {
-            TargetState::Ready => {
-                self.state.change_worker(id, |worker| worker.revoke_orders(|order| order.by == MoveOrigin::Drain));
-                self.restart_run_if_scope_changed(id);
-            }
-            TargetState::Maintenance | TargetState::Retired | TargetState::Held => {
-                self.change_state_after_cleaning(id, then, MoveOrigin::Drain, audit)
-            }
+        deadline
+    }
+
+    /// Carries out an operator's request to move a worker to Maintenance, retire it or hold it for inspection.
+    fn order_move(&mut self, id: &WorkerId, then: TargetState, now: bool, source: &Source, audit: AuditInfo) {
+        let kind = ObligationKind::order_for(then).expect("no operation orders a move to Ready");
+        self.announce_move(id, then, &audit);
+        self.state.change_worker(id, |worker| worker.add_move(kind, source.clone(), audit.clone()));
+        self.follow_new_order(id, now, audit);
+    }
+
+    /// Emits an event for a move that has to wait. A move that happens at once has the event of its transition.
+    pub(super) fn announce_move(&mut self, id: &WorkerId, then: TargetState, audit: &AuditInfo) {
+        let must_wait = match self.state.workers.get(id).expect("the caller has found the worker").state.kind() {
+            StateKind::Busy | StateKind::Cleaning => true,
+            StateKind::Retired => self.has_obligation_records(),
+            StateKind::Ready | StateKind::Available | StateKind::Maintenance | StateKind::Lost => false,
+        };
+        if must_wait {
+            let note = Note::NextOrdered { then, actor: audit.actor.clone(), because: audit.reason.clone() };
+            self.emit_worker_note(id, note);
         }
     }
 
-    /// Carries out an operator's request (`then`) to move a worker to Maintenance, retire it or hold it for inspection.
-    /// If the worker is leased or being cleaned, the move is deferred until cleaning ends. If `now` is `true`, the
-    /// lease is ended immediately.
-    fn request_state_change(&mut self, id: &WorkerId, then: TargetState, now: bool, audit: AuditInfo) {
-        let actor = audit.actor.clone();
-        let because = audit.reason.clone();
-        let busy = self.state.workers.get(id).is_some_and(|worker| worker.lease().is_some());
-        let working = busy || self.state.workers.get(id).is_some_and(|worker| worker.cleaning().is_some());
-        if working {
-            self.emit_worker_note(id, Note::NextOrdered { then, actor, because });
-        }
-        self.change_state_after_cleaning(id, then, MoveOrigin::Operator, audit.clone());
-        if busy && now {
-            self.end_lease(id, Cause::Revoked, LeaseEndDetails { audit: Some(audit), ..LeaseEndDetails::default() });
-        }
-    }
-
-    fn change_state_after_cleaning(&mut self, id: &WorkerId, then: TargetState, by: MoveOrigin, audit: AuditInfo) {
-        if self.keeps_obligations() {
-            self.state.change_worker(id, |worker| worker.add_order(PendingMove { then, by, audit: audit.clone() }));
-        }
-
+    /// Moves a worker to the state that its records demand after an order was added, unless that has to wait for its
+    /// lease, its cleaning or its agent. If `now` is `true`, the lease is ended immediately.
+    pub(super) fn follow_new_order(&mut self, id: &WorkerId, now: bool, audit: AuditInfo) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {
-            StateKind::Cleaning | StateKind::Busy => {
-                self.state
-                    .change_worker(id, |worker| worker.pending_move = Some(Box::new(PendingMove { then, by, audit })));
-                self.restart_run_if_scope_changed(id);
+            StateKind::Busy if now => {
+                self.end_lease(
+                    id,
+                    Cause::Revoked,
+                    LeaseEndDetails { audit: Some(audit), ..LeaseEndDetails::default() },
+                );
             }
+            StateKind::Busy | StateKind::Retired => {}
+            StateKind::Cleaning => self.restart_run_if_scope_changed(id),
             StateKind::Ready | StateKind::Available | StateKind::Maintenance | StateKind::Lost => {
-                self.change_state_immediately(id, then, audit);
+                let next = worker.next_move().expect("the new order demands a move");
+                self.make_move(id, next, audit);
             }
-            StateKind::Retired => {}
         }
     }
 
-    fn change_state_immediately(&mut self, id: &WorkerId, then: TargetState, audit: AuditInfo) {
-        let reason = match then {
-            TargetState::Ready => return,
-            TargetState::Maintenance => MaintenanceReason::Operator,
-            TargetState::Held => MaintenanceReason::Held,
-            TargetState::Retired => return self.retire_immediately(id, MoveOrigin::Operator, audit),
-        };
+    /// Makes a move immediately. `action` is the operator action that causes it, which may not be the move's own order.
+    fn make_move(&mut self, id: &WorkerId, next: PendingMove, action: AuditInfo) {
+        match next.then {
+            TargetState::Ready => {}
+            TargetState::Maintenance => {
+                self.move_to_maintenance(id, MaintenanceReason::Operator, Some(next.audit), action)
+            }
+            TargetState::Held => self.move_to_maintenance(id, MaintenanceReason::Held, Some(next.audit), action),
+            TargetState::Retired => self.retire_immediately(id, next.by, next.audit),
+        }
+    }
+
+    /// Moves a worker to Maintenance, or changes why it is there. The state shows `order`, and the event `action`.
+    fn move_to_maintenance(
+        &mut self,
+        id: &WorkerId,
+        reason: MaintenanceReason,
+        order: Option<AuditInfo>,
+        action: AuditInfo,
+    ) {
         self.state.change_worker(id, |worker| {
             worker.pending_move = None;
             worker.edit_rare_fields(|rare| rare.released = None);
         });
-        let (reason, to) = self.maintenance_state_for(id, reason, Some(audit.clone()));
-        self.transition_worker(
-            id,
-            Step::Maintain,
-            to,
-            TransitionDetail { reason: Some(reason), audit: Some(audit), ..TransitionDetail::default() },
-        );
+
+        let (reason, to) = self.maintenance_state_for(id, reason, order);
+        let detail = TransitionDetail { reason: Some(reason), audit: Some(action), ..TransitionDetail::default() };
+        self.transition_worker(id, Step::Maintain, to, detail);
     }
 
-    /// Brings a worker back from Maintenance by resetting its failures and cleaning it, or cleans a free worker again.
-    /// For a worker in another state, cancels any state change that an operator has scheduled for it.
-    fn resume_worker(&mut self, id: &WorkerId, audit: AuditInfo) {
-        self.state.change_worker(id, |worker| {
-            // A completed retirement cannot be cancelled. Its order still shows whether a cordon came after it.
-            let has_retired = matches!(worker.state, WorkerState::Retired { reason: RetiredReason::Operator, .. });
-            worker.revoke_orders(|order| !has_retired || order.then != TargetState::Retired);
-        });
+    /// Removes cordons and drains. A Ready worker becomes Available only through a later command from the leader, which
+    /// checks that its last cleaning is still recent enough.
+    fn uncordon_worker(&mut self, id: &WorkerId, source: &Source, audit: AuditInfo) -> Vec<Obligation> {
+        let undo = Undo { command: UndoCommand::Uncordon, source, actor: &audit.actor };
+        let removed = self.state.change_worker(id, |worker| worker.undo(undo));
+        self.emit_worker_note(id, Note::Uncordoned { actor: audit.actor.clone(), because: audit.reason.clone() });
+
+        let state = self.state.workers.get(id).expect("the caller has found the worker").state.kind();
+        if state == StateKind::Maintenance && removed.iter().any(|record| record.kind.is_maintenance_order()) {
+            self.review_maintenance(id, Cause::StaleReceipt, audit);
+        } else {
+            self.restart_run_if_scope_changed(id);
+        }
+        removed
+    }
+
+    /// Removes orders and, in Maintenance, declarations and failures. A free worker is cleaned again.
+    fn resume_worker(&mut self, id: &WorkerId, source: &Source, audit: AuditInfo) -> Vec<Obligation> {
+        let undo = Undo { command: UndoCommand::Resume, source, actor: &audit.actor };
+        let removed = self.state.change_worker(id, |worker| worker.undo(undo));
 
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        if worker.state.kind() == StateKind::Maintenance {
-            self.state.change_worker(id, Worker::reset_failures);
-            self.begin_cleaning(
-                id,
-                Step::Resume,
-                Cause::Resumed,
-                CleaningStartDetails { audit: Some(audit), ..CleaningStartDetails::default() },
-            );
-            return;
-        }
-        if is_free(worker) {
+        let next = worker.next_move().map(|next| next.then);
+        let is_unchanged = removed.is_empty() && next.is_some();
+        if worker.state.kind() == StateKind::Maintenance && !is_unchanged {
+            self.review_maintenance(id, Cause::Resumed, audit);
+        } else if is_free(worker) {
             let details = CleaningStartDetails { audit: Some(audit), ..CleaningStartDetails::default() };
             self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, details);
-            return;
+        } else {
+            let then = next.unwrap_or(TargetState::Ready);
+            self.emit_worker_note(id, Note::NextOrdered { then, actor: audit.actor, because: audit.reason });
+            self.restart_run_if_scope_changed(id);
         }
-        self.emit_worker_note(
-            id,
-            Note::NextOrdered { then: TargetState::Ready, actor: audit.actor, because: audit.reason },
-        );
-        self.restart_run_if_scope_changed(id);
+        removed
     }
+
+    /// Decides what becomes of a worker in Maintenance after `action` has removed some of its records. If none of the
+    /// others keeps it there, it is cleaned with this `cause`.
+    fn review_maintenance(&mut self, id: &WorkerId, cause: Cause, action: AuditInfo) {
+        let worker = self.state.workers.get(id).expect("the caller has found the worker");
+        let failed_check = worker.records().iter().find_map(|record| match &record.kind {
+            ObligationKind::FailedCheck(reason) => Some(reason.clone()),
+            _ => None,
+        });
+
+        if let Some(next) = worker.next_move() {
+            self.make_move(id, next, action);
+        } else if worker.broken {
+            self.move_to_maintenance(id, MaintenanceReason::DeclaredBroken, None, action);
+        } else if let Some(reason) = failed_check.clone().filter(|reason| self.is_unreliable(id, reason)) {
+            self.move_to_maintenance(id, reason, None, action);
+        } else if worker.failures().quarantined {
+            self.move_to_maintenance(id, MaintenanceReason::JobsFailed, None, action);
+        } else {
+            // A retry repeats a failed check, whereas a resume tells the agent to accept some of its findings.
+            let cause = if failed_check.is_some() { Cause::Retry } else { cause };
+            let details = CleaningStartDetails { audit: Some(action), ..CleaningStartDetails::default() };
+            self.begin_cleaning(id, Step::Resume, cause, details);
+        }
+    }
+
+    /// Returns `true` if the worker has failed again after passing its checks, so that passing them proves nothing.
+    fn is_unreliable(&self, id: &WorkerId, reason: &MaintenanceReason) -> bool {
+        let (_, WorkerState::Maintenance(maintenance)) = self.maintenance_state_for(id, reason.clone(), None) else {
+            return false;
+        };
+        matches!(maintenance.given_up, Some(NoRetryReason::Flapping | NoRetryReason::FellInProbation))
+    }
+}
+
+/// Refuses an order whose source is too long, or for which the worker has no room.
+fn check_source(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
+    let Operation::WithSource { source, operation } = operation else { return Ok(()) };
+
+    let mut violations = Violations::default();
+    if let Source::Selection(selection) = source {
+        violations.check_at_most("source.selection", selection.len(), limits::ID_BYTES_MAX);
+    }
+    if !matches!(**operation, Operation::Uncordon | Operation::Resume) && !worker.has_room_for_record(source) {
+        let limit = limits::OBLIGATIONS_PER_WORKER_MAX;
+        violations.add("source", format!("the worker already has {limit} obligations; undo some, or name the worker"));
+    }
+    violations.into_result()
 }
 
 /// Refuses an operator action that was restricted to one specific lease, if that is no longer the worker's current
 /// lease.
 fn check_lease_condition(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
-    let Operation::OfLease { epoch, operation } = operation else { return Ok(()) };
+    let (epoch, operation) = match operation {
+        Operation::OfLease { epoch, operation } => (epoch, operation),
+        Operation::WithSource { operation, .. } => return check_lease_condition(worker, operation),
+        _ => return Ok(()),
+    };
     if worker.lease().is_some_and(|lease| lease.epoch == *epoch) {
         return check_lease_condition(worker, operation);
     }
@@ -243,7 +332,12 @@ fn is_operation_allowed(state: &State, worker: &Worker, operation: &Operation) -
     let kind = worker.state.kind();
     let not_retired = kind != StateKind::Retired;
     let may_return = matches!(worker.state, WorkerState::Retired { reason, .. } if reason.allows_return());
+    let is_away = (may_return || kind == StateKind::Lost) && state.feature_level() >= limits::ORDER_SOURCES_LEVEL;
     match operation {
+        // Orders wait for an agent that is away, and can be undone meanwhile.
+        Operation::Maintain { .. } | Operation::Hold { .. } if is_away => true,
+        Operation::Drain { then, .. } if is_away && *then != TargetState::Retired => true,
+        Operation::Resume if is_away && worker.next_move().is_some() => true,
         Operation::Cordon | Operation::Uncordon if may_return && state.feature_level() >= limits::OBLIGATIONS_LEVEL => {
             true
         }
@@ -272,6 +366,8 @@ fn is_operation_allowed(state: &State, worker: &Worker, operation: &Operation) -
             state.handover(&worker.id).is_some_and(|handover| deadline.is_none_or(|at| at == handover.deadline))
         }
         Operation::Release => state.may_release(worker),
-        Operation::OfLease { operation, .. } => is_operation_allowed(state, worker, operation),
+        Operation::OfLease { operation, .. } | Operation::WithSource { operation, .. } => {
+            is_operation_allowed(state, worker, operation)
+        }
     }
 }

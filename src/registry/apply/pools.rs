@@ -59,6 +59,9 @@ impl Entry<'_> {
         if current < limits::OBLIGATIONS_LEVEL && level >= limits::OBLIGATIONS_LEVEL {
             self.upgrade_obligations();
         }
+        if current < limits::ORDER_SOURCES_LEVEL && level >= limits::ORDER_SOURCES_LEVEL {
+            self.upgrade_to_obligation_records();
+        }
         Ok(Outcome::FeatureLevelRaised { level })
     }
 

@@ -12,7 +12,7 @@
 use crate::event::Note;
 use crate::id::{PoolId, Token, WaiterId, WorkerId};
 use crate::limits;
-use crate::model::worker::{AuditInfo, Drain, StateKind, TargetState};
+use crate::model::worker::{AuditInfo, Drain, Obligation, ObligationKind, Source, StateKind, TargetState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::scheduling::sharing::MAKE_WAY_ACTOR;
@@ -50,7 +50,14 @@ impl Entry<'_> {
         let actor = audit.actor.clone();
         let because = audit.reason.clone();
         self.emit_worker_note(id, Note::Draining { deadline, then: TargetState::Ready, actor, because });
-        self.state.change_worker(id, |worker| worker.drain = Some(Box::new(Drain { deadline, audit })));
+
+        if self.has_obligation_records() {
+            let mut record = Obligation::new(ObligationKind::Preemption, Source::System, audit);
+            record.deadline = Some(deadline);
+            self.state.change_worker(id, |worker| worker.add_obligation(record));
+        } else {
+            self.state.change_worker(id, |worker| worker.drain = Some(Box::new(Drain { deadline, audit })));
+        }
     }
 }
 

@@ -17,7 +17,8 @@ impl Entry<'_> {
     pub(super) fn record_job_outcome(&mut self, id: &WorkerId, outcome: JobOutcome) {
         let advisory = self.spec(id).failure_options.advisory_declarations;
         if let Some(declared) = outcome.declares().filter(|_| !advisory) {
-            self.state.change_worker(id, |worker| worker.record_declaration(declared));
+            let job = self.state.workers.get(id).and_then(Worker::lease).map(|lease| lease.job.clone());
+            self.add_declaration(id, declared, job.as_ref());
             return;
         }
         match outcome {

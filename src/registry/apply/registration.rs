@@ -18,7 +18,7 @@ use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
 use crate::model::failure_policy::MissedThresholds;
 use crate::model::inheritance::Heir;
-use crate::model::worker::{Cause, MoveOrigin, RetiredReason, StateKind, Step, TargetState, Worker, WorkerState};
+use crate::model::worker::{Cause, ObligationKind, RetiredReason, StateKind, Step, Worker, WorkerState};
 use crate::refusal::Refusal;
 use crate::scheduling::selector::{Labels, labels_to_arc};
 
@@ -145,7 +145,7 @@ impl Entry<'_> {
                     worker.reset_retries();
                     if registration == RegistrationKind::Takeover {
                         // An operator has released the worker for takeover, which cancels any request to retire it.
-                        worker.revoke_orders(|order| order.then == TargetState::Retired);
+                        worker.end_obligations(&ObligationKind::Retirement);
                         worker.registered = moment.stamp();
                         worker.last_used_at = moment.at;
                         worker.uses = 0;
@@ -245,7 +245,7 @@ impl Entry<'_> {
     fn reattach(&mut self, id: &WorkerId, presence: &WorkerPresence, session: SessionId, recheck: Option<Cause>) {
         let was_silent = self.state.change_worker(id, |worker| {
             worker.edit_rare_fields(|rare| rare.released = None);
-            worker.revoke_orders(|order| order.by == MoveOrigin::Agent);
+            worker.end_obligations(&ObligationKind::Departure);
             worker.session.replace(session).is_none()
         });
 

@@ -228,6 +228,9 @@ impl State {
             Record::PoolSaved { pool, generation } => Ok(Outcome::PoolSaved { pool, generation }),
             Record::PoolDeleted { pool } => Ok(Outcome::PoolDeleted { pool }),
             Record::Operated { worker, generation, state } => Ok(Outcome::Operated { worker, generation, state }),
+            Record::Revoked { worker, generation, state, removed } => {
+                Ok(Outcome::Revoked { worker, generation, state, removed })
+            }
             Record::JobKeyUnblocked { pool, key } => Ok(Outcome::JobKeyUnfenced { pool, key }),
             Record::ProbeResumed { pool, probe } => Ok(Outcome::ProbeResumed { pool, probe }),
             Record::JobKeyBlocked { refusal } => Err(*refusal),
@@ -327,6 +330,9 @@ fn outcome_to_record(outcome: &Outcome) -> Option<Record> {
         Outcome::PoolDeleted { pool } => Record::PoolDeleted { pool: pool.clone() },
         Outcome::Operated { worker, generation, state } => {
             Record::Operated { worker: worker.clone(), generation: *generation, state: *state }
+        }
+        Outcome::Revoked { worker, generation, state, removed } => {
+            Record::Revoked { worker: worker.clone(), generation: *generation, state: *state, removed: removed.clone() }
         }
         Outcome::JobKeyUnfenced { pool, key } => Record::JobKeyUnblocked { pool: pool.clone(), key: key.clone() },
         Outcome::ProbeResumed { pool, probe } => Record::ProbeResumed { pool: pool.clone(), probe: probe.clone() },

@@ -17,6 +17,8 @@ mod loading;
 mod multi_acquire;
 mod needs;
 mod new_cluster;
+mod order_sequences;
+mod orders;
 mod outages;
 mod quarantine;
 mod queue_limits;
@@ -49,6 +51,7 @@ use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
 /// A test cluster: a state, a simulated clock and the results of the last entry.
+#[derive(Clone)]
 pub(super) struct Group {
     pub(super) state: State,
     pub(super) now: u64,

@@ -125,6 +125,17 @@ pub enum Record {
         /// The granted workers, each with the epoch of its lease.
         leases: Vec<(WorkerId, Token)>,
     },
+    /// An uncordon or a resume removed obligations.
+    Revoked {
+        /// The affected worker.
+        worker: WorkerId,
+        /// The worker's resulting version number (etag).
+        generation: u64,
+        /// The worker's state after the action.
+        state: StateKind,
+        /// The obligations that the action removed.
+        removed: Vec<crate::model::worker::Obligation>,
+    },
 }
 
 /// The deduplication state of one client library instance.

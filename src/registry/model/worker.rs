@@ -24,7 +24,8 @@ mod run;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use obligations::{Obligations, OrderKind};
+pub(crate) use obligations::{HostHold, Obligations, Undo, UndoCommand};
+pub use obligations::{Obligation, ObligationKind, Source};
 pub use operation::{AuditInfo, Drain, MoveOrigin, PendingMove, TargetState};
 pub use rare::RareFields;
 pub use reason::{Cause, MaintenanceReason, ReasonClass, RetiredReason};

@@ -8,7 +8,7 @@ use crate::id::{AgentId, PoolId, Token};
 use crate::limits;
 use crate::model::host::{Host, HostAction, HostState};
 use crate::model::job::EndedJob;
-use crate::model::worker::{Cause, MaintenanceReason, RetiredReason, StateKind, TargetState, Worker, WorkerState};
+use crate::model::worker::{Cause, HostHold, MaintenanceReason, StateKind, Worker, WorkerState};
 use crate::needs::{Detail, Need, NeedKind};
 use crate::scheduling::selector::Selector;
 use crate::store::state::State;
@@ -53,30 +53,16 @@ pub struct HostUsage {
     pub inspection_kept_until: Option<LogTime>,
 }
 
-/// Returns `true` if an operator has put the worker into Maintenance, or has asked for that.
-pub(crate) fn is_kept_by_operator(worker: &Worker) -> bool {
-    let mut orders = worker.pending_move.as_deref().into_iter().chain(worker.extensions().orders.last());
-    orders.any(|order| matches!(order.then, TargetState::Maintenance | TargetState::Held))
-        || matches!(&worker.state, WorkerState::Maintenance(maintenance) if maintenance.audit.is_some())
-}
-
-/// Returns `true` if the worker is cordoned, and nobody has ordered it to retire since.
-fn is_kept_by_cordon(worker: &Worker) -> bool {
-    let Some(cordon) = &worker.cordon else { return false };
-    match worker.extensions().orders.iter().rfind(|order| order.then == TargetState::Retired) {
-        Some(retirement) => retirement.audit.at < cordon.at,
-        // Earlier feature levels did not store the order.
-        None => !matches!(worker.state, WorkerState::Retired { reason: RetiredReason::Operator, .. }),
-    }
-}
-
 impl State {
     /// Returns `true` if an operator's action on the worker keeps its managed host from being deleted. Such a hold
     /// continues when the worker is lost, spent or given up by its agent.
     pub(crate) fn holds_host(&self, worker: &Worker) -> bool {
-        let counts_cordons = self.feature_level() >= limits::HOST_FAILURES_LEVEL;
-        (is_kept_by_operator(worker) || (counts_cordons && is_kept_by_cordon(worker)))
-            && self.host_of_agent(&worker.agent).is_some_and(|(_, host)| host.is_joined())
+        let is_held = match worker.host_hold() {
+            Some(HostHold::Maintenance) => true,
+            Some(HostHold::Cordon) => self.feature_level() >= limits::HOST_FAILURES_LEVEL,
+            None => false,
+        };
+        is_held && self.host_of_agent(&worker.agent).is_some_and(|(_, host)| host.is_joined())
     }
 
     /// Returns the condition of a managed host's workers.
@@ -92,7 +78,7 @@ impl State {
             last_used_at = last_used_at.max(worker.last_used_at);
             if self.holds_host(worker) {
                 usage.is_held = true;
-                usage.blocking_workers += u32::from(!is_running || is_kept_by_operator(worker));
+                usage.blocking_workers += u32::from(!is_running || worker.host_hold() == Some(HostHold::Maintenance));
             }
             if is_running {
                 usage.inspection_kept_until = usage.inspection_kept_until.max(self.end_of_inspection(worker));

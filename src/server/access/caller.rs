@@ -525,9 +525,10 @@ impl Caller {
 pub fn pool_of(state: &State, request: &RequestId) -> Option<PoolId> {
     match &state.outcome(request)?.record {
         Record::Waiting { waiter } => state.waiter(*waiter).map(|waiter| waiter.pool.clone()),
-        Record::Granted { worker, .. } | Record::Returned { worker, .. } | Record::Operated { worker, .. } => {
-            Some(worker.pool.clone())
-        }
+        Record::Granted { worker, .. }
+        | Record::Returned { worker, .. }
+        | Record::Operated { worker, .. }
+        | Record::Revoked { worker, .. } => Some(worker.pool.clone()),
         Record::GrantedAll { leases } => leases.first().map(|(worker, _)| worker.pool.clone()),
         Record::PoolGone { pool }
         | Record::PoolSaved { pool, .. }

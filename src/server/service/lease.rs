@@ -197,7 +197,7 @@ fn outcome_to_proto(row: &OutcomeRow) -> v1::GetRequestOutcomeResponse {
             ("SAVE_POOL", "")
         }
         Record::PoolDeleted { .. } => ("DELETE_POOL", ""),
-        Record::Operated { worker, generation, .. } => {
+        Record::Operated { worker, generation, .. } | Record::Revoked { worker, generation, .. } => {
             (response.worker, response.token) = (name::worker_name(worker), *generation);
             ("OPERATE", "")
         }

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use remuda_registry::command::Operation;
-use remuda_registry::limits::DEPARTURES_LEVEL;
+use remuda_registry::limits::{DEPARTURES_LEVEL, ORDER_SOURCES_LEVEL};
 use remuda_registry::refusal::Refusal;
-use remuda_registry::{Command, LogTime, Outcome, Revision, SessionId};
+use remuda_registry::{Command, LogTime, Outcome, SessionId};
 use remuda_wire::convert::Violations;
+use remuda_wire::convert::obligation::{obligation_to_proto, source_from_proto};
 use remuda_wire::convert::request::build_registry_request;
 use remuda_wire::convert::worker::{
     OperatorRequest, drain_worker_from_proto, operator_command_from_proto, restrict_to_lease, state_filter_from_proto,
@@ -92,14 +93,10 @@ impl WorkerService {
         Ok(v1::ListWorkersResponse { header, workers, next_page_token: self.replica.pages.next_token(&page, last) })
     }
 
-    /// Handles `RetireWorker`, which takes a worker out of service. A request with a session ID is treated as the
-    /// worker's own agent withdrawing it, and any other as an operator action.
-    async fn retire(
-        &self,
-        request: v1::RetireWorkerRequest,
-        deadline: Instant,
-    ) -> Result<(Revision, v1::Worker), Failure> {
-        let v1::RetireWorkerRequest { name, actor, reason, etag, .. } = &request;
+    /// Builds the command for `RetireWorker`. A request with a session ID is treated as the worker's own agent
+    /// withdrawing it, and any other as an operator action.
+    fn retire_command(&self, request: &v1::RetireWorkerRequest) -> Result<Command, Violations> {
+        let v1::RetireWorkerRequest { name, actor, reason, etag, .. } = request;
         let departs = request.session > 0 && self.replica.node.read(|state| state.feature_level()) >= DEPARTURES_LEVEL;
         let now = request.now;
         let operation = if departs {
@@ -107,26 +104,47 @@ impl WorkerService {
         } else {
             Operation::Retire { now }
         };
-        let command = operator_command_from_proto(
+        operator_command_from_proto(
             OperatorRequest { name, actor, reason, etag },
             restrict_to_lease(request.epoch, operation),
-        );
-        self.propose_operation("RetireWorker", command, request.request.as_ref(), deadline).await
+        )
     }
 
-    /// Proposes an operator action. Returns its revision and the updated worker.
+    /// Validates the source of a request and adds it to the request's command, if the cluster can record it.
+    fn add_source(
+        &self,
+        command: Result<Command, Violations>,
+        source: Option<&v1::Source>,
+    ) -> Result<Command, Violations> {
+        let (command, mut found) = match command {
+            Ok(command) => (Some(command), Violations::default()),
+            Err(found) => (None, found),
+        };
+        let source = source_from_proto(&mut found, source);
+        let mut command = found.finish(command)?;
+
+        let records_sources = self.replica.node.read(|state| state.feature_level()) >= ORDER_SOURCES_LEVEL;
+        if let (Command::Operate { operation, .. }, Some(source)) = (&mut command, source.filter(|_| records_sources)) {
+            *operation = Operation::WithSource { source, operation: Box::new(operation.clone()) };
+        }
+        Ok(command)
+    }
+
+    /// Proposes an operator action, and returns the parts of its response.
     async fn propose_operation(
         &self,
         method: &'static str,
         command: Result<Command, Violations>,
         options: Option<&v1::RequestOptions>,
         deadline: Instant,
-    ) -> Result<(Revision, v1::Worker), Failure> {
+    ) -> Result<ActionResult, Failure> {
         let proposal = build_registry_request(method, options, command)?;
         self.replica.check_level(&proposal.command)?;
         let done = self.replica.propose(proposal, deadline).await?;
-        let Outcome::Operated { worker, generation, state } = done.outcome else {
-            return Err(Failure::unexpected(&done.outcome));
+        let (worker, generation, state, removed) = match done.outcome {
+            Outcome::Operated { worker, generation, state } => (worker, generation, state, Vec::new()),
+            Outcome::Revoked { worker, generation, state, removed } => (worker, generation, state, removed),
+            other => return Err(Failure::unexpected(&other)),
         };
 
         // The action is committed, so report success even if this replica cannot show the updated worker.
@@ -140,24 +158,53 @@ impl WorkerService {
             etag: generation.to_string(),
             ..Default::default()
         });
-        Ok((done.revision, message))
+
+        let now = self.replica.node.read(|state| state.log_time());
+        Ok(ActionResult {
+            header: self.replica.header(done.revision, false),
+            worker: message,
+            removed: removed.iter().map(|obligation| obligation_to_proto(obligation, now)).collect(),
+        })
     }
 }
 
-/// Defines the gRPC method for an operator action. The method responds with the updated worker.
+/// The parts of the response to an operator action.
+struct ActionResult {
+    header: v1::ResponseHeader,
+    worker: v1::Worker,
+    removed: Vec<v1::Obligation>,
+}
+
+/// Builds the command for a request that has the fields of an [`OperatorRequest`].
+macro_rules! command {
+    ($request:ident, $operation:expr) => {{
+        let fields = OperatorRequest {
+            name: &$request.name,
+            actor: &$request.actor,
+            reason: &$request.reason,
+            etag: &$request.etag,
+        };
+        operator_command_from_proto(fields, $operation)
+    }};
+}
+
+/// Defines the gRPC method for an operator action. The method responds with the updated worker, and with the listed
+/// fields of its [`ActionResult`].
 macro_rules! operation {
-    ($method:ident, $name:literal, $request:ident, $response:ident, $operation:expr) => {
+    ($method:ident, $name:literal, $request:ident, $response:ident { $($field:ident)? }, $command:expr) => {
         method!(WorkerService, $method, v1::$request, v1::$response, |service, request| {
             let deadline = Deadline::of(&request, Duration::ZERO);
             let request = request.into_inner();
-            let operation: fn(&v1::$request) -> Operation = $operation;
-            let v1::$request { name, actor, reason, etag, .. } = &request;
-            let command =
-                operator_command_from_proto(OperatorRequest { name, actor, reason, etag }, operation(&request));
-            let answer = service.propose_operation($name, command, request.request.as_ref(), deadline).await;
-            let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
-            let header = Some(service.replica.header(revision, false));
-            Ok(Response::new(v1::$response { header, worker: Some(worker) }))
+            let build_command: fn(&WorkerService, &v1::$request) -> Result<Command, Violations> = $command;
+            let command = build_command(service, &request);
+
+            let result = service.propose_operation($name, command, request.request.as_ref(), deadline).await;
+            let result = result.map_err(|failure| service.replica.status(failure))?;
+            Ok(Response::new(v1::$response {
+                header: Some(result.header),
+                worker: Some(result.worker),
+                $($field: result.$field,)?
+            }))
         });
     };
 }
@@ -180,44 +227,58 @@ impl v1::worker_service_server::WorkerService for WorkerService {
         |service, request, deadline| history::read_state_history(&service.replica, &request, deadline)
     );
 
-    operation!(cordon_worker, "CordonWorker", CordonWorkerRequest, CordonWorkerResponse, |_| Operation::Cordon);
-
-    operation!(uncordon_worker, "UncordonWorker", UncordonWorkerRequest, UncordonWorkerResponse, |_| {
-        Operation::Uncordon
-    });
-    method!(WorkerService, drain_worker, v1::DrainWorkerRequest, v1::DrainWorkerResponse, |service, request| {
-        let deadline = Deadline::of(&request, Duration::ZERO);
-        let request = request.into_inner();
-        let answer = service
-            .propose_operation("DrainWorker", drain_worker_from_proto(&request), request.request.as_ref(), deadline)
-            .await;
-        let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
-        let header = Some(service.replica.header(revision, false));
-        Ok(Response::new(v1::DrainWorkerResponse { header, worker: Some(worker) }))
+    operation!(cordon_worker, "CordonWorker", CordonWorkerRequest, CordonWorkerResponse {}, |service, request| {
+        service.add_source(command!(request, Operation::Cordon), request.source.as_ref())
     });
 
-    operation!(set_maintenance, "SetMaintenance", SetMaintenanceRequest, SetMaintenanceResponse, |request| {
-        let v1::SetMaintenanceRequest { now, hold, epoch, .. } = *request;
-        restrict_to_lease(epoch, if hold { Operation::Hold { now } } else { Operation::Maintain { now } })
+    operation!(
+        uncordon_worker,
+        "UncordonWorker",
+        UncordonWorkerRequest,
+        UncordonWorkerResponse { removed },
+        |service, request| { service.add_source(command!(request, Operation::Uncordon), request.source.as_ref()) }
+    );
+
+    operation!(drain_worker, "DrainWorker", DrainWorkerRequest, DrainWorkerResponse {}, |service, request| {
+        service.add_source(drain_worker_from_proto(request), request.source.as_ref())
     });
 
-    operation!(resume_worker, "ResumeWorker", ResumeWorkerRequest, ResumeWorkerResponse, |_| Operation::Resume);
+    operation!(
+        set_maintenance,
+        "SetMaintenance",
+        SetMaintenanceRequest,
+        SetMaintenanceResponse {},
+        |service, request| {
+            let v1::SetMaintenanceRequest { now, hold, epoch, .. } = *request;
+            let operation = if hold { Operation::Hold { now } } else { Operation::Maintain { now } };
+            service.add_source(command!(request, restrict_to_lease(epoch, operation)), request.source.as_ref())
+        }
+    );
 
-    method!(WorkerService, retire_worker, v1::RetireWorkerRequest, v1::RetireWorkerResponse, |service, request| {
-        let deadline = Deadline::of(&request, Duration::ZERO);
-        let answer = service.retire(request.into_inner(), deadline).await;
-        let (revision, worker) = answer.map_err(|failure| service.replica.status(failure))?;
-        let header = Some(service.replica.header(revision, false));
-        Ok(Response::new(v1::RetireWorkerResponse { header, worker: Some(worker) }))
+    operation!(
+        resume_worker,
+        "ResumeWorker",
+        ResumeWorkerRequest,
+        ResumeWorkerResponse { removed },
+        |service, request| { service.add_source(command!(request, Operation::Resume), request.source.as_ref()) }
+    );
+
+    operation!(retire_worker, "RetireWorker", RetireWorkerRequest, RetireWorkerResponse {}, |service, request| {
+        service.add_source(service.retire_command(request), request.source.as_ref())
     });
 
-    operation!(release_worker, "ReleaseWorker", ReleaseWorkerRequest, ReleaseWorkerResponse, |_| Operation::Release);
+    operation!(release_worker, "ReleaseWorker", ReleaseWorkerRequest, ReleaseWorkerResponse {}, |_, request| {
+        command!(request, Operation::Release)
+    });
 
     operation!(
         confirm_holder_stopped,
         "ConfirmHolderStopped",
         ConfirmHolderStoppedRequest,
-        ConfirmHolderStoppedResponse,
-        |request| Operation::ConfirmStopped { deadline: Some(LogTime(request.deadline_ms)).filter(|at| at.0 > 0) }
+        ConfirmHolderStoppedResponse {},
+        |_, request| {
+            let deadline = Some(LogTime(request.deadline_ms)).filter(|at| at.0 > 0);
+            command!(request, Operation::ConfirmStopped { deadline })
+        }
     );
 }

@@ -304,6 +304,7 @@ fn operation_to_proto(operation: &Operation) -> v1::LogCommand {
         Operation::Release => verb("RELEASE", false),
         Operation::Hold { now } => verb("HOLD", *now),
         Operation::OfLease { epoch, operation } => v1::LogCommand { epoch: epoch.0, ..operation_to_proto(operation) },
+        Operation::WithSource { operation, .. } => operation_to_proto(operation),
     }
 }
 
@@ -400,11 +401,13 @@ fn success_to_proto(outcome: &Outcome) -> v1::LogResult {
         Outcome::Moved { worker, to } => {
             v1::LogResult { state: state_name(*to), ..log_result_for_worker("MOVED", worker, none) }
         }
-        Outcome::Operated { worker, generation, state } => v1::LogResult {
-            generation: *generation,
-            state: state_name(*state),
-            ..log_result_for_worker("OPERATED", worker, none)
-        },
+        Outcome::Operated { worker, generation, state } | Outcome::Revoked { worker, generation, state, .. } => {
+            v1::LogResult {
+                generation: *generation,
+                state: state_name(*state),
+                ..log_result_for_worker("OPERATED", worker, none)
+            }
+        }
         Outcome::JobKeyUnfenced { .. } => empty_log_result("JOB_KEY_UNFENCED"),
         Outcome::ProbeResumed { .. } => empty_log_result("PROBE_RESUMED"),
         Outcome::WorkerRemoved { worker } => log_result_for_worker("WORKER_REMOVED", worker, none),

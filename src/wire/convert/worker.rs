@@ -10,6 +10,7 @@ use remuda_registry::worker::{
 };
 use remuda_registry::{Command, LogTime, Millis, State, Token};
 
+use super::obligation::obligation_to_proto;
 use super::{Violations, failure_policy, labels_to_proto, limits, timestamp, upper_snake_case};
 use crate::{name, state_reasons, v1};
 
@@ -144,6 +145,7 @@ pub fn worker_to_proto(worker: &Worker, context: WorkerContext) -> v1::Worker {
         handover: None,
         resource: worker.resource().unwrap_or_default().to_owned(),
         uncleaned_job_id: worker.uncleaned_job().map(|(_, job)| job.to_string()).unwrap_or_default(),
+        obligations: worker.list_obligations().iter().map(|it| obligation_to_proto(it, context.now)).collect(),
     }
 }
 

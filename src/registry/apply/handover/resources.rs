@@ -18,9 +18,9 @@ use crate::command::{OpenSession, SessionDetails, WorkerDetails};
 use crate::id::{AgentId, Token, WorkerId};
 use crate::model::handover::FormerHolder;
 use crate::model::inheritance::{Heir, Inheritance};
-use crate::model::lease::Declaration;
 use crate::model::worker::{
-    AuditInfo, Cause, MoveOrigin, Obligations, PendingMove, RunStage, StateKind, TargetState, Worker, WorkerState,
+    AuditInfo, Cause, MoveOrigin, Obligation, ObligationKind, Obligations, PendingMove, RunStage, Source, StateKind,
+    TargetState, Worker, WorkerState,
 };
 use crate::refusal::Refusal;
 
@@ -127,13 +127,17 @@ impl Entry<'_> {
     fn obligations_of_resource(&self, worker: &Worker) -> Obligations {
         let mut obligations = worker.obligations().without_retirement();
         if matches!(worker.state, WorkerState::Retired { reason, .. } if !reason.allows_return()) {
-            obligations.cordon = None;
-            obligations.orders.clear();
+            obligations = obligations.without_orders();
+        }
+        if !worker.do_not_reuse {
+            return obligations;
         }
 
-        if worker.do_not_reuse && obligations.orders.is_empty() {
-            let reason = format!("its resource was declared not reusable as worker {}", worker.id).into();
-            let audit = AuditInfo { actor: worker.agent.0.clone(), reason, at: self.now() };
+        let reason = format!("its resource was declared not reusable as worker {}", worker.id).into();
+        let audit = AuditInfo { actor: worker.agent.0.clone(), reason, at: self.now() };
+        if self.has_obligation_records() {
+            obligations.records.push(Obligation::new(ObligationKind::Maintenance, Source::System, audit));
+        } else if obligations.orders.is_empty() {
             obligations.orders.push(PendingMove { then: TargetState::Maintenance, by: MoveOrigin::Operator, audit });
         }
         obligations
@@ -207,15 +211,15 @@ impl Entry<'_> {
     }
 
     /// Applies a declaration to a resource that was leased as the worker `id`, wherever that resource is now.
-    pub(in crate::apply) fn declare_resource(&mut self, id: &WorkerId, resource: Arc<str>, declared: Declaration) {
+    pub(in crate::apply) fn declare_resource(&mut self, id: &WorkerId, resource: Arc<str>, declaration: Obligations) {
         if let Some(owner) = self.state.index.resources.get(&resource).cloned() {
-            return self.impose_obligations(&owner, Obligations { declared: Some(declared), ..Obligations::default() });
+            return self.impose_obligations(&owner, declaration);
         }
 
         let heir = Heir::Resource(resource);
         let known = self.state.take_inheritance(&heir);
         let mut inheritance = known.unwrap_or_else(|| self.inheritance_from(id, Obligations::default()));
-        inheritance.obligations.declared = inheritance.obligations.declared.max(Some(declared));
+        inheritance.obligations.add_declarations(declaration);
         self.state.put_inheritance(heir, inheritance);
     }
 }

@@ -15,8 +15,12 @@ const PAST_BOOT_TIMEOUT: Millis = Millis::mins(3);
 
 /// Creates a cluster whose pool may have `max` managed hosts, and has no workers.
 fn managed_pool(max: u32) -> Group {
+    managed_pool_at_level(max, crate::limits::FEATURE_LEVEL)
+}
+
+pub(super) fn managed_pool_at_level(max: u32, level: u32) -> Group {
     let mut group = Group::new(PoolSpec::default());
-    group.ok(Command::RaiseFeatureLevel { level: crate::limits::FEATURE_LEVEL });
+    group.ok(Command::RaiseFeatureLevel { level });
     let hosts = HostRules { max, boot_timeout: BOOT_TIMEOUT, ..HostRules::default() };
     group.update(PoolSpec { hosts, ..PoolSpec::default() });
     // No deadline is due during the grace period after an election.
@@ -41,17 +45,17 @@ impl Group {
         self.state.fleet(&"ci".into())
     }
 
-    fn add_host(&mut self) -> Arc<str> {
+    pub(super) fn add_host(&mut self) -> Arc<str> {
         self.now += 1;
         let invite = self.state.revision().0.to_le_bytes()[0];
         self.manage(add(self.fleet().etag, invite)).unwrap()
     }
 
-    fn drain_host(&mut self, host: &Arc<str>) -> Result<Arc<str>, RefusalCode> {
+    pub(super) fn drain_host(&mut self, host: &Arc<str>) -> Result<Arc<str>, RefusalCode> {
         self.manage(HostAction::Drain { host: host.clone(), etag: None, reason: "idle".into() })
     }
 
-    fn host(&self, name: &Arc<str>) -> &Host {
+    pub(super) fn host(&self, name: &Arc<str>) -> &Host {
         self.state.hosts.get(&("ci".into(), name.clone())).unwrap()
     }
 
@@ -60,7 +64,7 @@ impl Group {
     }
 
     /// Creates the account of `agent` with a host's invite.
-    fn enroll(&mut self, host: &Arc<str>, agent: &str) -> Result<(), RefusalCode> {
+    pub(super) fn enroll(&mut self, host: &Arc<str>, agent: &str) -> Result<(), RefusalCode> {
         let account = NewAccount {
             account: AccountId::of_agent(&agent.into()),
             secret: SecretHash([7; 32]),
@@ -85,7 +89,7 @@ impl Group {
         host
     }
 
-    fn finish_job(&mut self, name: &str, outcome: JobOutcome) {
+    pub(super) fn finish_job(&mut self, name: &str, outcome: JobOutcome) {
         self.return_worker(&worker(name), self.row(name).token, outcome).unwrap();
         self.settle();
         if self.kind(name) == StateKind::Cleaning {

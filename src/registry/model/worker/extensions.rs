@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{PendingMove, Worker};
+use super::{Obligation, PendingMove, Worker};
 use crate::id::{JobId, PoolId, Token, WorkerId};
 use crate::model::lease::Declaration;
 use crate::store::extensions::{Extensions, extension_fields};
@@ -18,8 +18,8 @@ extension_fields! {
     WorkerExtensions {
         /// The epoch and ID of the last job, until a full cleaning has been accepted.
         1 => uncleaned_job: Option<(Token, JobId)>,
-        /// The operator actions that are still in effect, oldest first. The last one becomes the pending move whenever
-        /// the worker is cleaned.
+        /// At feature level 7, the operator actions that are still in effect, oldest first. The last one becomes the
+        /// pending move whenever the worker is cleaned.
         2 => orders: Vec<PendingMove>,
         /// The latest declaration that a return made, with the epoch of its lease.
         3 => last_declaration: Option<(Token, Declaration)>,
@@ -37,6 +37,8 @@ extension_fields! {
         9 => failing_since: Option<LogTime>,
         /// Whether the last lease ended without its job having started.
         10 => last_job_did_not_start: bool,
+        /// The reasons why the worker must not be offered, in the order in which they were added.
+        11 => obligations: Vec<Obligation>,
     }
 }
 

@@ -1,75 +1,175 @@
-//! The facts that keep a worker from being offered, and that last through every change of its state.
+//! The reasons that keep a worker from being offered, and that last through every change of its state.
 //!
-//! | Obligation | Begins with | Ends with |
-//! |---|---|---|
-//! | A cleaning for the last job | The end of a lease | An accepted full cleaning |
-//! | A declaration | A return or a receipt | A resume from Maintenance |
-//! | A cordon | A cordon or a drain | An uncordon |
-//! | An order | Maintenance, a hold, a retirement or a drain | A resume, or as [`OrderKind`] describes |
+//! Each reason is a record (`record.rs`). Commands add and remove records, and `decision.rs` derives everything else
+//! from them. This file applies both to a worker's row. `level7.rs` has the rules of the earlier feature levels.
 //!
-//! Owed cleanings and orders are stored from [`OBLIGATIONS_LEVEL`](crate::limits::OBLIGATIONS_LEVEL).
+//! # Invariants
+//!
+//! * The kind, source, actor and text of a record never change. An order replaces only an earlier one that it repeats.
+//! * The released fields `cordon`, `drain`, `pending_move`, `broken` and `do_not_reuse` are derived from the records
+//!   whenever those or the worker's state change. Below level 8 there are no records, and the fields are the truth.
+//! * The owed cleaning and the quarantine are listed as records, but keep their own fields. A worker has at most one of
+//!   each, and the first is set and cleared for every job.
+
+mod decision;
+mod level7;
+mod record;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AuditInfo, MoveOrigin, PendingMove, StateKind, TargetState, Worker};
+pub(crate) use decision::{Decision, HostHold, Undo, UndoCommand, decide};
+pub(crate) use record::UncordonEnds;
+pub use record::{Obligation, ObligationKind, Source};
+
+use super::{
+    AuditInfo, Drain, MaintenanceReason, MoveOrigin, PendingMove, StateKind, StopOnly, TargetState, Worker, WorkerState,
+};
 use crate::id::{JobId, Token};
+use crate::limits;
 use crate::model::lease::Declaration;
-use crate::time::LogTime;
+use crate::time::{LogTime, Millis};
 
-/// The kind of an order, which determines how it ends. An order is an operator action that sends a worker to a target
-/// state.
-///
-/// A worker has at most one order of each kind. Ending one does not revoke the others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OrderKind {
-    /// Maintenance, which only a resume ends.
-    Maintenance,
-    /// A retirement. It also ends if an operator later requests Maintenance, or if the worker's name is taken over.
-    Retirement,
-    /// A hold, which also ends after `retention.hold_max_age`.
-    Hold,
-    /// A drain's move to its target state. Cancelling the drain cancels the move, unless the worker has already made
-    /// it.
-    Drain,
-}
-
-impl PendingMove {
-    pub(crate) fn kind(&self) -> OrderKind {
-        match (self.by, self.then) {
-            (MoveOrigin::Drain, _) => OrderKind::Drain,
-            (_, TargetState::Held) => OrderKind::Hold,
-            (_, TargetState::Retired) => OrderKind::Retirement,
-            _ => OrderKind::Maintenance,
-        }
-    }
-}
-
-/// All obligations of a worker, in the form in which they pass to its successor.
+/// The obligations of a worker, in the form in which they pass to its successor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Obligations {
     pub(crate) uncleaned_job: Option<(Token, JobId)>,
+    /// The declaration, cordon and orders below feature level 8.
     pub(crate) declared: Option<Declaration>,
     pub(crate) cordon: Option<Box<AuditInfo>>,
     pub(crate) orders: Vec<PendingMove>,
+    /// The declarations and orders from level 8. An inheritance stores them at the end of its row.
+    #[serde(skip)]
+    pub(crate) records: Vec<Obligation>,
 }
 
 impl Obligations {
     /// Removes the orders to retire, which apply to one worker and never pass to another.
     pub(crate) fn without_retirement(mut self) -> Self {
         self.orders.retain(|order| order.then != TargetState::Retired);
+        self.records.retain(|record| record.kind != ObligationKind::Retirement);
         self
     }
+
+    /// Removes everything except the orders to retire.
+    pub(crate) fn only_retirement(mut self) -> Self {
+        self.orders.retain(|order| order.then == TargetState::Retired);
+        self.records.retain(|record| record.kind == ObligationKind::Retirement);
+        Self { orders: self.orders, records: self.records, ..Self::default() }
+    }
+
+    /// Removes everything that an operator has ordered.
+    pub(crate) fn without_orders(mut self) -> Self {
+        self.records.retain(|record| !record.kind.is_order());
+        Self { cordon: None, orders: Vec::new(), ..self }
+    }
+
+    /// Adds the declarations of `other`.
+    pub(crate) fn add_declarations(&mut self, other: Self) {
+        self.declared = self.declared.max(other.declared);
+        for record in other.records.into_iter().filter(|record| record.kind.is_declaration()) {
+            add_record(&mut self.records, record);
+        }
+    }
+
+    /// Returns `true` if there is a declaration, or an order for more than a cordon.
+    pub(crate) fn demands_more_than_cordon(&self) -> bool {
+        let is_more = |record: &Obligation| !matches!(record.kind, ObligationKind::Cordon | ObligationKind::Drain);
+        self.declared.is_some() || !self.orders.is_empty() || self.records.iter().any(is_more)
+    }
+}
+
+/// Appends a record, and removes the one that it repeats.
+///
+/// In a full list, the record replaces the oldest one that differs only in its actor. That changes neither what the
+/// list demands nor which command ends it, and lets a script repeat an order under ever new names.
+fn add_record(records: &mut Vec<Obligation>, record: Obligation) {
+    records.retain(|earlier| !earlier.is_repeated_by(&record));
+    if records.len() >= limits::OBLIGATIONS_PER_WORKER_MAX
+        && let Some(position) = records.iter().position(|earlier| earlier.is_like(&record))
+    {
+        records.remove(position);
+    }
+    records.push(record);
 }
 
 impl Worker {
     /// Returns `true` if no obligation keeps the worker from becoming Available. Every admission asks this function.
     pub(crate) fn may_be_offered(&self) -> bool {
-        self.extensions().uncleaned_job.is_none()
-            && self.declared().is_none()
-            && self.cordon.is_none()
-            && self.extensions().orders.is_empty()
-            && self.pending_move.is_none()
-            && !self.failures().quarantined
+        let may_serve = self.decision().map_or_else(|| level7::may_serve(self), |decision| decision.may_serve);
+        may_serve && self.extensions().uncleaned_job.is_none() && !self.failures().quarantined
+    }
+
+    /// Returns the reason why this worker's cleaning runs only stop the job, or `None` if they clean fully. A broken or
+    /// held worker is preserved for inspection.
+    pub fn stop_only(&self) -> Option<StopOnly> {
+        self.decision().map_or_else(|| level7::stop_only(self), |decision| decision.stop_only)
+    }
+
+    /// Returns how the worker would keep a managed host from being deleted, or `None` if it would not.
+    pub(crate) fn host_hold(&self) -> Option<HostHold> {
+        self.decision().map_or_else(|| level7::host_hold(self), |decision| decision.host_hold)
+    }
+
+    /// Returns the state that the worker must enter instead of Ready, whatever its current state is.
+    pub(crate) fn next_move(&self) -> Option<PendingMove> {
+        let record = self.decision()?.next_move?;
+        let then = match record.kind {
+            ObligationKind::Maintenance => TargetState::Maintenance,
+            ObligationKind::Hold => TargetState::Held,
+            _ => TargetState::Retired,
+        };
+        let by = match (&record.kind, record.uncordon_ends) {
+            (ObligationKind::Departure, _) => MoveOrigin::Agent,
+            (_, UncordonEnds::UntilCarriedOut) => MoveOrigin::Drain,
+            _ => MoveOrigin::Operator,
+        };
+        Some(PendingMove { then, by, audit: record.audit.clone() })
+    }
+
+    /// Returns what the worker's records demand, or `None` if it has none.
+    fn decision(&self) -> Option<Decision<'_>> {
+        Some(self.records()).filter(|records| !records.is_empty()).map(decide)
+    }
+
+    pub(crate) fn records(&self) -> &[Obligation] {
+        &self.extensions().obligations
+    }
+
+    /// Lists every reason why the worker must not be offered, with the deadlines that currently apply.
+    pub fn list_obligations(&self) -> Vec<Obligation> {
+        let mut list =
+            if self.records().is_empty() { level7::records_of_worker(self) } else { self.records().to_vec() };
+
+        let blank = AuditInfo::blank(self.entered.at);
+        if self.failures().quarantined {
+            list.push(Obligation::new(ObligationKind::Quarantine, Source::System, blank.clone()));
+        }
+        if let Some((_, job)) = self.uncleaned_job() {
+            let audit = AuditInfo { actor: job.0.clone(), ..blank };
+            list.push(Obligation::new(ObligationKind::UncleanedJob, Source::Job, audit));
+        }
+
+        for record in &mut list {
+            record.deadline = self.current_deadline(record);
+        }
+        list
+    }
+
+    /// Returns the deadline of a record. A record that ends with a retry has the time of that retry.
+    fn current_deadline(&self, record: &Obligation) -> Option<LogTime> {
+        match &self.state {
+            WorkerState::Busy(_) => record.deadline,
+            WorkerState::Maintenance(maintenance) => {
+                let ends_with_retry = match &record.kind {
+                    ObligationKind::Hold => maintenance.reason == MaintenanceReason::Held,
+                    ObligationKind::Quarantine => maintenance.reason == MaintenanceReason::JobsFailed,
+                    ObligationKind::FailedCheck(reason) => maintenance.reason == *reason,
+                    _ => false,
+                };
+                maintenance.retry_at.filter(|_| ends_with_retry)
+            }
+            _ => None,
+        }
     }
 
     /// Returns the epoch and ID of the last job, if no full cleaning has been accepted since it ended.
@@ -83,95 +183,209 @@ impl Worker {
         self.extensions().last_declaration.is_some_and(|(by, recorded)| by == epoch && recorded >= declared)
     }
 
-    pub(crate) fn obligations(&self) -> Obligations {
-        Obligations {
-            uncleaned_job: self.extensions().uncleaned_job.clone(),
-            declared: self.declared(),
-            cordon: self.cordon.clone(),
-            orders: self.extensions().orders.clone(),
+    /// Returns `true` if the worker can store another record from this source. Only selections are refused, because
+    /// there is no end to their number.
+    pub(crate) fn has_room_for_record(&self, source: &Source) -> bool {
+        self.records().len() < limits::OBLIGATIONS_PER_WORKER_MAX
+            || !matches!(source, Source::Selection(_))
+            || self.records().iter().any(|record| record.source == *source)
+    }
+
+    /// Adds a record. Requires [`ORDER_SOURCES_LEVEL`](limits::ORDER_SOURCES_LEVEL).
+    pub(crate) fn add_obligation(&mut self, record: Obligation) {
+        self.edit_records(|records| add_record(records, record));
+    }
+
+    /// Adds the record of a drain, and of the order that follows it. They replace an earlier drain that the same actor
+    /// gave in the same way, together with its order.
+    pub(crate) fn add_drain(&mut self, drain: Obligation, then: TargetState) {
+        let order = ObligationKind::order_for(then).map(|kind| Obligation {
+            uncordon_ends: self.uncordon_rule_for_order(UncordonEnds::UntilCarriedOut),
+            ..Obligation::new(kind, drain.source.clone(), drain.audit.clone())
+        });
+
+        self.edit_records(|records| {
+            records.retain(|earlier| {
+                let is_own = earlier.source == drain.source && earlier.audit.actor == drain.audit.actor;
+                !(is_own && earlier.uncordon_ends == UncordonEnds::UntilCarriedOut)
+            });
+            add_record(records, drain);
+            if let Some(order) = order {
+                add_record(records, order);
+            }
+        });
+    }
+
+    /// Adds an operator's order to move the worker to Maintenance, hold it or retire it.
+    pub(crate) fn add_move(&mut self, kind: ObligationKind, source: Source, audit: AuditInfo) {
+        let mut order = Obligation::new(kind, source, audit);
+        if order.kind.is_maintenance_order() {
+            order.uncordon_ends = self.uncordon_rule_for_order(UncordonEnds::Never);
+        }
+        self.add_obligation(order);
+    }
+
+    /// Returns whether an uncordon ends an order that is given now. `usual` applies unless the agent is away.
+    fn uncordon_rule_for_order(&self, usual: UncordonEnds) -> UncordonEnds {
+        if self.state.kind() == StateKind::Retired { UncordonEnds::Always } else { usual }
+    }
+
+    /// Records that the worker's agent is giving it up. `is_managed` says whether the worker is on a managed host, where
+    /// an uncordon has never ended Maintenance.
+    pub(crate) fn add_departure(&mut self, audit: AuditInfo, is_managed: bool) {
+        self.edit_records(|records| {
+            for record in records.iter_mut().filter(|it| it.kind == ObligationKind::Maintenance && !is_managed) {
+                record.uncordon_ends = UncordonEnds::Always;
+            }
+            add_record(records, Obligation::new(ObligationKind::Departure, Source::System, audit));
+        });
+    }
+
+    /// Removes the records that an operator's uncordon or resume selects, and returns them.
+    pub(crate) fn undo(&mut self, undo: Undo<'_>) -> Vec<Obligation> {
+        let state = self.state.clone();
+        let before = self.list_obligations();
+        let is_limited = undo.is_limited_to_selection(&before, &state);
+        let is_removed = undo.select(&before, &state);
+
+        self.edit_records(|records| records.retain(|record| !is_removed(record)));
+        if undo.command == UndoCommand::Resume && state.kind() == StateKind::Maintenance && !is_limited {
+            self.reset_failures();
+        }
+        before.iter().filter(|record| is_removed(record)).cloned().collect()
+    }
+
+    /// Removes the worker's holds, retirements or departure, whoever has given them.
+    pub(crate) fn end_obligations(&mut self, kind: &ObligationKind) {
+        if self.records().is_empty() {
+            self.revoke_orders_like(kind);
+        } else {
+            self.edit_records(|records| records.retain(|record| record.kind != *kind));
         }
     }
 
-    /// Adds a predecessor's obligations to the worker's own.
-    pub(crate) fn add_obligations(&mut self, obligations: Obligations) {
-        let Obligations { uncleaned_job, declared, cordon, orders } = obligations;
-        self.edit_extensions(|fields| fields.uncleaned_job = fields.uncleaned_job.take().max(uncleaned_job));
-        self.cordon = self.cordon.take().or(cordon);
-        if let Some(declared) = declared {
-            self.record_declaration(declared);
+    /// Updates the records after the worker has entered a new state. Requires
+    /// [`ORDER_SOURCES_LEVEL`](limits::ORDER_SOURCES_LEVEL).
+    pub(crate) fn update_obligations_for_state(&mut self) {
+        use ObligationKind::{Departure, FailedCheck, Preemption, Retirement};
+
+        let failed_check = Obligation::failed_check(self);
+        if self.records().is_empty() && failed_check.is_none() {
+            return;
         }
 
-        for order in orders {
-            self.pending_move = None;
-            self.add_order(order);
+        let state = self.state.kind();
+        let is_in_ordered_maintenance = matches!(&self.state, WorkerState::Maintenance(it) if it.audit.is_some());
+        let is_retired_for_good = matches!(self.state, WorkerState::Retired { reason, .. } if !reason.allows_return());
+        self.edit_records(|records| {
+            records.retain(|record| match record.kind {
+                Preemption => state == StateKind::Busy,
+                Departure => state != StateKind::Retired,
+                FailedCheck(_) => state == StateKind::Maintenance && failed_check.is_none(),
+                _ => true,
+            });
+            records.extend(failed_check);
+
+            for order in records.iter_mut().filter(|it| it.uncordon_ends == UncordonEnds::UntilCarriedOut) {
+                let is_carried_out =
+                    if order.kind == Retirement { is_retired_for_good } else { is_in_ordered_maintenance };
+                if is_carried_out {
+                    order.uncordon_ends = UncordonEnds::Never;
+                }
+            }
+        });
+    }
+
+    /// Postpones the deadlines of the worker's records, because a restore has advanced the clock by `shift`.
+    pub(crate) fn postpone_obligations(&mut self, shift: Millis) {
+        if !self.records().is_empty() {
+            self.edit_records(|records| {
+                records.iter_mut().for_each(|it| it.deadline = it.deadline.map(|at| at + shift))
+            });
+        } else if let Some(drain) = &mut self.drain {
+            drain.deadline = drain.deadline + shift;
         }
-        self.schedule_latest_order();
+    }
+
+    /// Replaces the fields of earlier feature levels by records.
+    pub(crate) fn upgrade_to_records(&mut self) {
+        let upgraded = level7::records_of_worker(self);
+        self.edit_extensions(|fields| fields.orders.clear());
+        self.edit_records(|records| *records = upgraded);
+    }
+
+    /// Returns `true` if [`Self::upgrade_to_records`] would give the worker a record.
+    pub(crate) fn needs_upgrade_to_records(&self) -> bool {
+        !level7::records_of_worker(self).is_empty()
+    }
+
+    /// Applies `change` to the records, and derives the released fields from the result.
+    fn edit_records(&mut self, change: impl FnOnce(&mut Vec<Obligation>)) {
+        self.edit_extensions(|fields| change(&mut fields.obligations));
+        self.derive_released_fields();
+    }
+
+    /// Sets the fields through which the indexes, the cleaning and the API read what the records demand.
+    pub(crate) fn derive_released_fields(&mut self) {
+        let state = self.state.kind();
+        let records = self.records();
+        let has = |kind| records.iter().any(|record| record.kind == kind);
+        let is_broken = has(ObligationKind::Broken);
+        let is_not_reusable = has(ObligationKind::DoNotReuse);
+
+        let cordon = records.iter().rfind(|record| record.ends_with_uncordon()).map(|record| record.audit.clone());
+        let lease_end = decide(records).lease_end.filter(|_| state == StateKind::Busy);
+        let drain =
+            lease_end.and_then(|record| Some(Drain { deadline: record.deadline?, audit: record.audit.clone() }));
+        let must_wait = matches!(state, StateKind::Busy | StateKind::Cleaning | StateKind::Lost);
+        let pending_move = self.next_move().filter(|_| must_wait);
+
+        self.broken = is_broken;
+        self.do_not_reuse = is_not_reusable;
+        self.cordon = cordon.map(Box::new);
+        self.drain = drain.map(Box::new);
+        self.pending_move = pending_move.map(Box::new);
+    }
+
+    /// Returns the obligations that pass to the worker's successor.
+    pub(crate) fn obligations(&self) -> Obligations {
+        let uncleaned_job = self.extensions().uncleaned_job.clone();
+        if self.records().is_empty() {
+            let cordon = self.cordon.clone();
+            let orders = self.extensions().orders.clone();
+            return Obligations { uncleaned_job, declared: self.declared(), cordon, orders, records: Vec::new() };
+        }
+
+        // The deadline of a drain applies only to a lease of this worker.
+        let records = self.records().iter().filter(|record| record.kind.is_order() || record.kind.is_declaration());
+        let records = records.map(|record| Obligation { deadline: None, ..record.clone() }).collect();
+        Obligations { uncleaned_job, records, ..Obligations::default() }
+    }
+
+    /// Adds a predecessor's obligations to the worker's own, by the rules of the cluster's feature level.
+    pub(crate) fn add_obligations(&mut self, mut obligations: Obligations, feature_level: u32, now: LogTime) {
+        let uncleaned_job = obligations.uncleaned_job.take();
+        self.edit_extensions(|fields| fields.uncleaned_job = fields.uncleaned_job.take().max(uncleaned_job));
+        if feature_level < limits::ORDER_SOURCES_LEVEL {
+            return self.inherit_orders(obligations);
+        }
+
+        let inherited = level7::inherited_records(&obligations, now).into_iter().chain(obligations.records);
+        self.edit_records(|records| {
+            for record in inherited {
+                if !records.iter().any(|own| own.is_repeated_by(&record)) {
+                    add_record(records, record);
+                }
+            }
+        });
     }
 
     /// Removes the obligations of a Retired worker, after they have passed to a successor.
     pub(crate) fn clear_obligations(&mut self) {
-        self.broken = false;
-        self.do_not_reuse = false;
-        self.cordon = None;
         self.edit_extensions(|fields| {
             fields.uncleaned_job = None;
             fields.orders.clear();
         });
-    }
-
-    /// Cordons the worker on an operator's request.
-    ///
-    /// Their times decide whether a cordon or an order to retire is the later one, and a tie favors the order. Log time
-    /// advances only in ticks, so this moves an order that has the cordon's time one millisecond back.
-    pub(crate) fn set_cordon(&mut self, cordon: AuditInfo) {
-        let is_tied = |order: &PendingMove| order.then == TargetState::Retired && order.audit.at == cordon.at;
-        if self.extensions().orders.iter().any(is_tied) {
-            self.edit_extensions(|fields| {
-                for order in fields.orders.iter_mut().filter(|order| is_tied(order)) {
-                    order.audit.at = LogTime(cordon.at.0.saturating_sub(1));
-                }
-            });
-        }
-
-        self.cordon = Some(Box::new(cordon));
-    }
-
-    /// Records an order, which replaces any earlier one of its kind.
-    pub(crate) fn add_order(&mut self, order: PendingMove) {
-        self.edit_extensions(|fields| {
-            fields.orders.retain(|earlier| earlier.kind() != order.kind());
-            if order.kind() == OrderKind::Maintenance {
-                fields.orders.retain(|earlier| earlier.kind() != OrderKind::Retirement);
-            }
-            fields.orders.push(order);
-        });
-    }
-
-    /// Revokes the orders that `is_revoked` selects. The latest remaining order then applies again.
-    pub(crate) fn revoke_orders(&mut self, is_revoked: impl Fn(&PendingMove) -> bool) {
-        self.pending_move.take_if(|order| is_revoked(order));
-        self.edit_extensions(|fields| fields.orders.retain(|order| !is_revoked(order)));
-        self.schedule_latest_order();
-    }
-
-    /// Makes the latest order take effect at the end of the current lease or cleaning, unless another move is pending.
-    pub(crate) fn schedule_latest_order(&mut self) {
-        if matches!(self.state.kind(), StateKind::Busy | StateKind::Cleaning) {
-            self.restore_pending_move();
-        }
-    }
-
-    /// Sets the pending move from the latest order, for a worker that is in Cleaning or on its way there.
-    pub(crate) fn restore_pending_move(&mut self) {
-        if self.pending_move.is_none() {
-            self.pending_move = self.extensions().orders.last().cloned().map(Box::new);
-        }
-    }
-
-    /// Records that a drain has taken the worker to Maintenance, which an uncordon therefore no longer cancels.
-    pub(crate) fn complete_drain_order(&mut self) {
-        if let Some(order) = self.edit_extensions(|fields| fields.orders.pop_if(|it| it.kind() == OrderKind::Drain)) {
-            self.add_order(PendingMove { by: MoveOrigin::Operator, ..order });
-        }
+        self.edit_records(Vec::clear);
     }
 }

@@ -35,6 +35,13 @@ pub struct AuditInfo {
     pub at: LogTime,
 }
 
+impl AuditInfo {
+    /// Returns a record without an actor or a reason.
+    pub(crate) fn blank(at: LogTime) -> Self {
+        Self { actor: Arc::default(), reason: Arc::default(), at }
+    }
+}
+
 /// A drain in progress, which ends a worker's lease at a deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {

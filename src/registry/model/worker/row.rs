@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AuditInfo, Cause, Cleaning, ClosedRun, Drain, MaintenanceReason, PendingMove, RareFields, RetiredReason, StateKind,
-    StopOnly, TargetState,
 };
 use crate::id::{AgentId, JobId, SecretHash, SessionId, Token, WorkerId};
 use crate::model::failure_policy::{MissedThresholds, NoRetryReason};
@@ -122,7 +121,8 @@ pub struct Worker {
     pub token: Token,
     /// The worker's etag, which each operator action and each declaration increments.
     pub generation: u64,
-    /// The operator's cordon, which keeps the worker from becoming Available, if any.
+    /// The operator's cordon, which keeps the worker from becoming Available, if any. From feature level 8, this field
+    /// and the next four are derived from the worker's [obligations](Self::list_obligations).
     pub cordon: Option<Box<AuditInfo>>,
     /// The drain in progress, if any.
     pub drain: Option<Box<Drain>>,
@@ -190,14 +190,6 @@ impl Worker {
     pub fn lease_ends_at(&self) -> Option<LogTime> {
         let granted = self.lease()?.deadline;
         Some(self.drain.as_ref().map_or(granted, |drain| granted.min(drain.deadline)))
-    }
-
-    /// Returns the reason why this worker's cleaning runs only stop the job, or `None` if they clean fully. A broken or
-    /// held worker is preserved for inspection.
-    pub fn stop_only(&self) -> Option<StopOnly> {
-        let mut orders = self.pending_move.as_deref().into_iter().chain(&self.extensions().orders);
-        let held = orders.any(|order| order.then == TargetState::Held);
-        if self.broken { Some(StopOnly::Broken) } else { held.then_some(StopOnly::Held) }
     }
 
     /// Returns the worker's current cleaning run, or `None` unless it is Cleaning.

@@ -59,6 +59,7 @@ impl State {
         }
         check_not_offered(worker, kind, may_be_declared_late)?;
         check_failures(worker)?;
+        self.check_obligation_records(worker)?;
         check_operator_actions(worker, kind)
     }
 
@@ -110,6 +111,29 @@ impl State {
         ensure(self.index.resources.get(resource) == Some(&worker.id), || format!("another worker has {resource}"))?;
         let inheritance = self.inheritances.get(&Heir::Resource(resource.clone()));
         ensure(inheritance.is_none(), || format!("it has not inherited the obligations of {resource}"))
+    }
+
+    /// Checks that the worker has records only from feature level 8, and that its fields and state then follow them.
+    fn check_obligation_records(&self, worker: &Worker) -> CheckResult {
+        if self.feature_level() < limits::ORDER_SOURCES_LEVEL {
+            return ensure(worker.records().is_empty(), || "it has records that earlier releases cannot read".into());
+        }
+
+        let mut derived = worker.clone();
+        derived.derive_released_fields();
+        ensure(derived == *worker, || format!("its fields do not follow from {:?}", worker.records()))?;
+        ensure(worker.extensions().orders.is_empty(), || "it still has orders of feature level 7".into())?;
+
+        let has_order = worker.next_move().is_some();
+        match &worker.state {
+            WorkerState::Ready { .. } | WorkerState::Available { .. } => {
+                ensure(!has_order, || "it is free although a move is ordered".into())
+            }
+            WorkerState::Maintenance(maintenance) => {
+                ensure(has_order || maintenance.audit.is_none(), || "it waits for an order that is gone".into())
+            }
+            _ => Ok(()),
+        }
     }
 
     fn check_cleaning(&self, worker: &Worker, cleaning: &Cleaning) -> CheckResult {

@@ -354,7 +354,7 @@ fn operation_steps(operation: &remuda_registry::command::Operation) -> &'static 
         Operation::Resume => &[Step::Resume],
         Operation::Retire { .. } | Operation::Depart { .. } => &[Step::Retire],
         Operation::Uncordon | Operation::Release | Operation::ConfirmStopped { .. } => &[],
-        Operation::OfLease { operation, .. } => operation_steps(operation),
+        Operation::OfLease { operation, .. } | Operation::WithSource { operation, .. } => operation_steps(operation),
     }
 }
 

@@ -88,17 +88,21 @@ kinds! {
     Depart >= 50,
     // This requires feature level 6.
     ConfirmStopped >= 10,
+    // This requires feature level 8.
+    WithSource >= 100,
 }
 
 /// The kind under which individual renewals are counted, in addition to the commands that carry them.
 pub(crate) const RENEWAL: &str = "Renewal";
 
-/// Returns the kinds that a command counts as: its own, that of its operation, and that of any operation nested in
-/// `OfLease`.
+/// Returns the kinds that a command counts as: its own, that of its operation, and those of any nested operations.
 pub(crate) fn of(of: &Command) -> impl Iterator<Item = &'static str> {
     let order = if let Command::Operate { operation: order, .. } = of { Some(order) } else { None };
-    let inner = if let Some(Operation::OfLease { operation: order, .. }) = order { Some(order.as_ref()) } else { None };
-    [command(of)].into_iter().chain(order.map(operation)).chain(inner.map(operation))
+    let orders = std::iter::successors(order, |order| match order {
+        Operation::OfLease { operation, .. } | Operation::WithSource { operation, .. } => Some(operation),
+        _ => None,
+    });
+    [command(of)].into_iter().chain(orders.map(operation))
 }
 
 /// Returns every kind with its minimum count.

@@ -1,6 +1,7 @@
 //! Generates each kind of random command. Most are valid, and some are stale or invalid.
 
 use remuda_registry::command::WorkerDetails;
+use remuda_registry::worker::Source;
 
 use super::*;
 
@@ -278,6 +279,15 @@ impl Chaos {
             Some(epoch) => Operation::OfLease { epoch, operation: Box::new(operation) },
             None => operation,
         };
+
+        let has_sources = self.bench.state.feature_level() >= limits::ORDER_SOURCES_LEVEL;
+        if !has_sources || self.rng.chance(300) {
+            return Some(Command::Operate { worker: worker.id, operation, actor, reason, etag });
+        }
+        let sources = [Source::Worker, Source::Selection("host=a".into()), Source::Selection("gpu".into())];
+        let source = self.rng.pick(&sources).unwrap().clone();
+        let actor = (*self.rng.pick(&["ann", "bob"]).unwrap()).into();
+        let operation = Operation::WithSource { source, operation: Box::new(operation) };
         Some(Command::Operate { worker: worker.id, operation, actor, reason, etag })
     }
 

@@ -159,18 +159,12 @@ impl World {
             && !self.resources[resource].ledger.is_retired
             && self.bench.state.feature_level() >= remuda_registry::limits::OBLIGATIONS_LEVEL
         {
-            self.resources[resource].ledger.record(&operation, reason.clone(), before, now);
+            self.resources[resource].ledger.record(&operation, before, now);
         }
 
-        let command = Command::Operate {
-            worker,
-            operation: operation.clone(),
-            actor: "".into(),
-            reason: reason.clone(),
-            etag: None,
-        };
+        let command = Command::Operate { worker, operation: operation.clone(), actor: "".into(), reason, etag: None };
         self.apply_and_record(Request::unmarked(command), |resources, _| {
-            resources[resource].ledger.record(&operation, reason, before, now);
+            resources[resource].ledger.record(&operation, before, now);
         })
     }
 

@@ -1,7 +1,6 @@
 //! The record of what one resource owes and what was said about it, by the rules of the manual.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use remuda_registry::command::Operation;
 use remuda_registry::event::WorkerMoved;
@@ -23,9 +22,13 @@ pub(super) struct Ledger {
     is_cordoned: bool,
     /// The targets of the orders for Maintenance and retirement.
     orders: Vec<TargetState>,
-    /// The target of a drain that can still be cancelled, and the reason that identifies that drain in events.
-    drain: Option<(TargetState, Arc<str>)>,
+    /// The target of a drain that can still be cancelled.
+    drain: Option<TargetState>,
     held_since: Option<LogTime>,
+    /// Whether there is an order for Maintenance during which the agent was away, which an uncordon also ends.
+    has_maintenance_of_absence: bool,
+    /// The same for a hold that was ordered while the agent was away.
+    has_hold_of_absence: bool,
     /// Whether the worker last entered Maintenance because of a hold.
     shows_hold: bool,
 }
@@ -36,7 +39,11 @@ impl Ledger {
         let entries = [
             (self.is_declared, "a declaration"),
             (
-                !self.orders.is_empty() || self.drain.is_some() || self.held_since.is_some() || self.is_retired,
+                !self.orders.is_empty()
+                    || self.drain.is_some()
+                    || self.is_held()
+                    || self.has_maintenance_of_absence
+                    || self.is_retired,
                 "an order",
             ),
             (self.is_cordoned, "a cordon"),
@@ -47,12 +54,17 @@ impl Ledger {
     }
 
     pub(super) fn is_held(&self) -> bool {
-        self.held_since.is_some()
+        self.held_since.is_some() || self.has_hold_of_absence
     }
 
     /// Returns `true` if the ledger has an entry that does not end by itself.
     pub(super) fn needs_operator(&self) -> bool {
-        self.is_declared || self.is_retired || self.is_cordoned || !self.orders.is_empty() || self.drain.is_some()
+        self.is_declared
+            || self.is_retired
+            || self.is_cordoned
+            || !self.orders.is_empty()
+            || self.drain.is_some()
+            || self.has_maintenance_of_absence
     }
 
     pub(super) fn declare(&mut self, epoch: Token, declared: Declaration) {
@@ -63,27 +75,42 @@ impl Ledger {
     }
 
     /// Records an operation that was accepted while the worker was in the state `before`.
-    pub(super) fn record(&mut self, operation: &Operation, reason: Arc<str>, before: StateKind, now: LogTime) {
+    pub(super) fn record(&mut self, operation: &Operation, before: StateKind, now: LogTime) {
+        let is_away = before == StateKind::Retired;
         match operation {
+            Operation::Maintain { .. } if is_away => self.has_maintenance_of_absence = true,
+            Operation::Hold { .. } if is_away => self.has_hold_of_absence = true,
+            Operation::Drain { then: TargetState::Maintenance, .. } if is_away => {
+                self.is_cordoned = true;
+                self.drain = None;
+                self.has_maintenance_of_absence = true;
+            }
             Operation::Cordon => self.is_cordoned = true,
             Operation::Uncordon => {
                 self.is_cordoned = false;
+                self.has_maintenance_of_absence = false;
+                self.has_hold_of_absence = false;
                 self.drain = None;
             }
             Operation::Drain { then, .. } => {
                 self.is_cordoned = true;
-                self.drain = (*then != TargetState::Ready).then_some((*then, reason));
+                self.drain = (*then != TargetState::Ready).then_some(*then);
             }
-            Operation::Maintain { .. } => self.orders = vec![TargetState::Maintenance],
+            Operation::Maintain { .. } => self.orders.push(TargetState::Maintenance),
             Operation::Retire { .. } => self.orders.push(TargetState::Retired),
             Operation::Hold { .. } => self.held_since = Some(now),
             Operation::Resume => {
                 self.revoke_orders(|_| true);
+                self.has_maintenance_of_absence = false;
+                self.has_hold_of_absence = false;
                 self.is_declared &= before != StateKind::Maintenance;
             }
-            // A departed worker returns with a cordon in place of its Maintenance.
-            Operation::Depart { .. } => self.is_cordoned |= self.revoke_orders(|then| then == TargetState::Maintenance),
-            Operation::OfLease { operation, .. } => self.record(operation, reason, before, now),
+            Operation::Depart { .. } => {
+                self.has_maintenance_of_absence |= self.revoke_orders(|then| then == TargetState::Maintenance);
+            }
+            Operation::OfLease { operation, .. } | Operation::WithSource { operation, .. } => {
+                self.record(operation, before, now)
+            }
             Operation::Release | Operation::ConfirmStopped { .. } => {}
         }
     }
@@ -91,7 +118,7 @@ impl Ledger {
     /// Removes the orders with a target that `is_revoked` selects. Returns `true` if there were any.
     pub(super) fn revoke_orders(&mut self, is_revoked: impl Fn(TargetState) -> bool) -> bool {
         let orders = self.orders.extract_if(.., |then| is_revoked(*then)).count();
-        let drain = self.drain.take_if(|(then, _)| is_revoked(*then));
+        let drain = self.drain.take_if(|then| is_revoked(*then));
         let hold = self.held_since.take_if(|_| is_revoked(TargetState::Held));
         orders > 0 || drain.is_some() || hold.is_some()
     }
@@ -105,14 +132,14 @@ impl Ledger {
                 self.job = moved.epoch;
             }
             Some(StateKind::Maintenance) => {
-                let completed = self.drain.take_if(|(_, reason)| moved.because.as_ref() == Some(reason));
-                if let Some((then, _)) = completed {
-                    self.orders = vec![then];
-                }
+                let is_ordered = moved.because.is_some();
+                let completed = self.drain.take_if(|then| is_ordered && *then == TargetState::Maintenance);
+                self.orders.extend(completed);
                 self.shows_hold = moved.reason == Some(MaintenanceReason::Held);
             }
             Some(StateKind::Cleaning) if moved.step == Some(Step::Retry) && self.shows_hold => {
                 self.held_since.take_if(|since| now.since(*since) >= spec.retention.hold_max_age);
+                self.has_hold_of_absence = false;
             }
             // The agent never learned of the retirement. Its cause is still in the ledger, and can now be revoked.
             Some(StateKind::Cleaning) if moved.from.is_none() => self.is_retired = false,
