@@ -8,6 +8,7 @@ pub(crate) mod fleet_tables;
 pub(crate) mod formatting;
 pub(crate) mod handover;
 pub(crate) mod host_tables;
+pub(crate) mod obligations;
 pub(crate) mod pool_stats;
 pub(crate) mod receipt_table;
 pub(crate) mod resources;

@@ -171,7 +171,8 @@ pub(crate) enum WorkerCommand {
     History(WorkerNameArgs),
     /// Exclude a worker from new leases, without affecting its running job
     Cordon(WorkerOperationArgs),
-    /// Undo a cordon or drain so that the worker can be leased again
+    /// Undo a cordon or drain so that the worker can be leased again. With --host or --selector, undo only what that
+    /// selection has ordered, if it has ordered anything
     Uncordon(WorkerOperationArgs),
     /// Exclude a worker from new leases and end its current lease at a deadline. With --host, wait until the host is
     /// idle
@@ -179,7 +180,8 @@ pub(crate) enum WorkerCommand {
     /// Take a worker out of service for repair, immediately if it is free or else after its current lease
     Maintenance(MaintenanceArgs),
     /// Clean and check a worker that is in maintenance or free, and put it back into service. With --host
-    /// or --selector, free workers are included only if they are lease-only
+    /// or --selector, undo only what that selection has ordered, if it has ordered anything, and include free workers
+    /// only if they are lease-only
     Resume(ResumeArgs),
     /// Remove a worker permanently, immediately if it is free or else after its current lease
     Retire(RetireArgs),

@@ -2,6 +2,7 @@
 
 pub(crate) mod actions;
 mod resume;
+mod undo;
 
 use remuda_client::Client;
 use remuda_wire::v1::{self, worker::State};

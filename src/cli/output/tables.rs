@@ -154,6 +154,7 @@ pub(crate) fn format_worker(worker: Option<&v1::Worker>, root: String) -> String
         ("state", format_worker_state(w.state())),
         ("since", format_time(w.since)),
         ("about", if delaying_handover(w).is_some() { String::new() } else { summarize_worker_state(w) }),
+        ("kept out by", super::obligations::list(w)),
         ("handover", w.handover.as_ref().map(describe_handover).unwrap_or_default()),
         (
             if terminal::stdout_is_terminal() { "reported" } else { "declared" },

@@ -11,10 +11,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use remuda_client::{Client, Error};
+use remuda_wire::convert::obligation::source_for_selector;
 use remuda_wire::reasons;
 use remuda_wire::v1::worker::State;
-use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersResponse, Then, Worker};
+use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersResponse, Source, Then, Worker};
 
+use super::undo::{Undo, UndoReport, report_unlisted_revocation};
 use crate::args::{AfterDrainArg, Context, DrainArgs, WorkerOperationArgs};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
@@ -53,14 +55,39 @@ impl WorkerAction {
             (Self::ConfirmStopped, _) => worker.handover.is_some(),
             (Self::Release, state) => state == State::Lost || may_return(worker),
             (Self::Uncordon, State::Retired) => may_return(worker) && worker.cordon.is_some(),
-            (_, State::Retired) => self.suspends_service() && may_return(worker) && worker.cordon.is_none(),
+            (Self::Resume, State::Retired) => may_return(worker) && Undo::Resume.finds_any_order(worker),
+            (_, State::Retired) => self.suspends_service() && may_return(worker),
             (Self::Uncordon, _) => worker.cordon.is_some(),
-            (Self::Resume, State::Available | State::Ready) => {
-                worker.missing_capabilities.iter().any(|name| name == remuda_wire::convert::agent::COMMANDS_CAPABILITY)
-            }
+            (Self::Resume, State::Available | State::Ready) => is_free_and_lease_only(worker),
             (Self::Resume, state) => state == State::Maintenance || is_pending,
             _ => true,
         }
+    }
+
+    fn undo(self) -> Option<Undo> {
+        match self {
+            Self::Uncordon => Some(Undo::Uncordon),
+            Self::Resume => Some(Undo::Resume),
+            _ => None,
+        }
+    }
+
+    /// Splits the workers of a selection into those that get this action and the others.
+    ///
+    /// If the selection has given orders that this action takes back, the other reasons for keeping a worker out stay.
+    fn partition(self, workers: Vec<Worker>, source: &Source) -> (Vec<Worker>, Vec<Worker>) {
+        let Some(undo) = self.undo() else { return workers.into_iter().partition(|worker| self.applies_to(worker)) };
+
+        let has_ordered = workers.iter().any(|worker| !is_retired_for_good(worker) && undo.finds_order(worker, source));
+        workers.into_iter().partition(|worker| {
+            if undo.finds_order(worker, source) {
+                true
+            } else if has_ordered {
+                undo.finds_order_without_source(worker) || (undo == Undo::Resume && is_free_and_lease_only(worker))
+            } else {
+                self.applies_to(worker)
+            }
+        })
     }
 
     /// Returns `true` if this action takes a worker out of service without retiring it.
@@ -79,32 +106,41 @@ impl WorkerAction {
     }
 
     /// Sends this action to the cluster for one worker.
-    async fn send(self, client: &Client, worker: &Worker, args: &WorkerOperationArgs) -> Result<ActionResponse, Error> {
+    async fn send(
+        self,
+        client: &Client,
+        worker: &Worker,
+        args: &WorkerOperationArgs,
+        source: &Source,
+    ) -> Result<ActionResponse, Error> {
         macro_rules! send {
-            ($request:ident { $($field:ident $(: $value:expr)?),* }) => {{
+            ($request:ident { $($field:ident $(: $value:expr)?),* } $(, $removed:ident)?) => {{
                 let name = worker.name.clone();
                 let actor = args.actor.clone().unwrap_or_else(user_at_host);
                 let reason = args.reason.clone();
                 let answer = client
                     .write(v1::$request { name, actor, reason, $($field $(: $value)?,)* ..Default::default() })
                     .await?;
-                ActionResponse::new(answer.worker.clone(), answer)
+                ActionResponse { $($removed: answer.$removed.clone(),)? ..ActionResponse::new(answer.worker.clone(), answer) }
             }};
         }
 
+        let source = Some(source.clone());
         Ok(match self {
-            Self::Cordon => send!(CordonWorkerRequest {}),
-            Self::Uncordon => send!(UncordonWorkerRequest {}),
-            Self::Resume => send!(ResumeWorkerRequest {}),
+            Self::Cordon => send!(CordonWorkerRequest { source }),
+            Self::Uncordon => send!(UncordonWorkerRequest { source }, removed),
+            Self::Resume => send!(ResumeWorkerRequest { source }, removed),
             Self::Release => send!(ReleaseWorkerRequest {}),
             Self::ConfirmStopped => {
                 // The deadline keeps the call from ending a wait that began after the workers were listed.
                 let deadline_ms = worker.handover.as_ref().map_or(0, |handover| handover.deadline_ms);
                 send!(ConfirmHolderStoppedRequest { deadline_ms })
             }
-            Self::Retire { now, epoch } => send!(RetireWorkerRequest { now, epoch }),
-            Self::Maintenance { now, hold, epoch } => send!(SetMaintenanceRequest { now, hold, epoch }),
-            Self::Drain { deadline, then, epoch } => send!(DrainWorkerRequest { deadline, then: then.into(), epoch }),
+            Self::Retire { now, epoch } => send!(RetireWorkerRequest { now, epoch, source }),
+            Self::Maintenance { now, hold, epoch } => send!(SetMaintenanceRequest { now, hold, epoch, source }),
+            Self::Drain { deadline, then, epoch } => {
+                send!(DrainWorkerRequest { deadline, then: then.into(), epoch, source })
+            }
         })
     }
 }
@@ -114,17 +150,39 @@ fn may_return(worker: &Worker) -> bool {
     ["LOST", "DEPARTED"].contains(&&*worker.retired_reason)
 }
 
+pub(super) fn is_retired_for_good(worker: &Worker) -> bool {
+    worker.state() == State::Retired && !may_return(worker)
+}
+
+fn is_free_and_lease_only(worker: &Worker) -> bool {
+    matches!(worker.state(), State::Available | State::Ready)
+        && worker.missing_capabilities.iter().any(|name| name == remuda_wire::convert::agent::COMMANDS_CAPABILITY)
+}
+
 /// The cluster's response to an operator action.
 struct ActionResponse {
     worker: Worker,
+    /// The obligations that the action has removed.
+    removed: Vec<v1::Obligation>,
     /// Prints the original response message in the given format.
     print: Box<dyn FnOnce(Format) -> Result<(), Failure>>,
 }
 
 impl ActionResponse {
     fn new(worker: Option<Worker>, message: impl NamedMessage + Tabular + 'static) -> Self {
-        Self { worker: worker.unwrap_or_default(), print: Box::new(move |format| output::print(format, &message)) }
+        let print = Box::new(move |format| output::print(format, &message));
+        Self { worker: worker.unwrap_or_default(), removed: Vec::new(), print }
     }
+}
+
+/// The workers that the user has named or selected.
+struct Targets {
+    /// The way in which they were chosen.
+    source: Source,
+    /// The workers that get the action, by their full names. Those that the user named have only the `name` field.
+    workers: BTreeMap<String, Worker>,
+    /// The selected workers to which the action does not apply.
+    skipped: Vec<Worker>,
 }
 
 /// Applies an action to the selected workers and prints the result.
@@ -191,77 +249,81 @@ async fn send_action_to_workers(
     args: &WorkerOperationArgs,
     action: WorkerAction,
 ) -> Result<(Vec<ActionResponse>, Option<Failure>), Failure> {
-    let workers = resolve_target_workers(client, args, action).await?;
+    let Targets { source, workers, skipped } = resolve_target_workers(client, args, action).await?;
+    let is_refused = |result: &Result<_, Error>| result.as_ref().is_err_and(|it| it.is(reasons::WRONG_STATE.name));
     let mut responses = Vec::new();
-    let mut first = None;
+    let mut first_failure = None;
     for worker in workers.values() {
         let name = short_name(&worker.name);
-        // Only a cordon can take a worker out of service while it is retired.
-        let needs_cordon = may_return(worker) && action.suspends_service();
-        let action = if needs_cordon { WorkerAction::Cordon } else { action };
+        let mut result = action.send(client, worker, args, &source).await;
 
-        match action.send(client, worker, args).await {
-            Ok(answer) => {
-                if matches!(action, WorkerAction::Cordon | WorkerAction::Drain { .. }) {
-                    report_replaced_reason(worker, &answer.worker);
-                }
-                if matches!(action, WorkerAction::Resume) {
-                    report_revocation(worker);
-                }
-                let will_retire = answer.worker.cordon.as_ref().is_some_and(|cordon| cordon.then == "RETIRED");
-                if matches!(action, WorkerAction::Uncordon) && will_retire {
-                    streams::print_note(format_args!("warning: {name} is still due to retire, and gets no more jobs"));
-                }
-                responses.push(answer);
+        // Below feature level 8, only a cordon can take a worker out of service while it is retired.
+        if is_refused(&result) && may_return(worker) && action.suspends_service() {
+            if worker.cordon.is_some() {
+                continue;
             }
-            // Earlier feature levels refuse to change the cordon of a retired worker.
-            Err(error)
-                if matches!(action, WorkerAction::Cordon | WorkerAction::Uncordon)
-                    && may_return(worker)
-                    && error.is(reasons::WRONG_STATE.name) =>
-            {
-                streams::print_note(format_args!(
-                    "warning: skipped {name}, because its agent is gone; repeat the command if the agent returns"
-                ));
+            result = WorkerAction::Cordon.send(client, worker, args, &source).await;
+        }
+        if is_refused(&result) && worker.state() == State::Retired && !matches!(action, WorkerAction::Release) {
+            let why = if may_return(worker) {
+                "its agent is gone; repeat the command if the agent returns"
+            } else {
+                "it is retired"
+            };
+            streams::print_note(format_args!("warning: skipped {name}, because {why}"));
+            continue;
+        }
+
+        match result {
+            Ok(response) => {
+                match action {
+                    WorkerAction::Cordon | WorkerAction::Drain { .. } => {
+                        report_replaced_reason(worker, &response.worker)
+                    }
+                    WorkerAction::Resume if response.removed.is_empty() => {
+                        report_unlisted_revocation(worker, &response.worker)
+                    }
+                    _ => {}
+                }
+                responses.push(response);
             }
             // The cluster is unreachable, so stop instead of timing out again for every remaining worker.
-            Err(error) if !error.is_from_cluster() => return Ok((responses, Some(error.into()))),
-            Err(error) if first.is_none() => first = Some(error.into()),
+            Err(error) if !error.is_from_cluster() => {
+                first_failure = Some(error.into());
+                break;
+            }
+            Err(error) if first_failure.is_none() => first_failure = Some(error.into()),
             Err(error) => streams::print_note(format_args!("error: {}", error.message())),
         }
     }
-    Ok((responses, first))
+
+    if action.undo().is_some() {
+        let mut report = UndoReport::default();
+        responses.iter().for_each(|response| report.add(&response.worker, &response.removed));
+        skipped.iter().for_each(|worker| report.add(worker, &[]));
+        report.print();
+    }
+    Ok((responses, first_failure))
 }
 
-/// Warns if an action on a selection of workers has replaced the reason for this worker's cordon.
+/// Warns if an action on a selection of workers has replaced the reason for this worker's cordon. From feature level 8,
+/// that happens only when an operator repeats their own order.
 fn report_replaced_reason(before: &Worker, after: &Worker) {
     let Some((old, new)) = before.cordon.as_ref().zip(after.cordon.as_ref()) else { return };
-    if !old.reason.is_empty() && old.reason != new.reason {
+    let is_kept = old.reason == new.reason || after.obligations.iter().any(|it| it.reason == old.reason);
+    if !old.reason.is_empty() && !is_kept {
         let name = short_name(&before.name);
         let reason = remuda_daemon::escape::line(&old.reason);
         streams::print_note(format_args!("warning: {name} was already out of service for another reason: {reason}"));
     }
 }
 
-/// Warns if resuming a selection of workers has revoked this worker's declaration, hold or pending action. `worker` is
-/// its record from before the resume.
-fn report_revocation(worker: &Worker) {
-    let revoked = match (&worker.maintenance, &worker.cordon) {
-        (Some(maintenance), _) if ["DECLARED_BROKEN", "HELD"].contains(&&*maintenance.reason) => &maintenance.reason,
-        (None, Some(cordon)) if !cordon.then.is_empty() => &format!("the pending move to {}", cordon.then),
-        _ => return,
-    };
-    let name = short_name(&worker.name);
-    streams::print_note(format_args!("warning: revoked {revoked} for {name}; `--free` leaves such workers alone"));
-}
-
-/// Returns the workers to apply the action to, keyed by their full names. For workers that the user named explicitly,
-/// only the `name` field is filled in.
+/// Finds the workers to apply the action to.
 async fn resolve_target_workers(
     client: &Client,
     args: &WorkerOperationArgs,
     action: WorkerAction,
-) -> Result<BTreeMap<String, Worker>, Failure> {
+) -> Result<Targets, Failure> {
     if action.epoch() != 0 && args.workers.len() != 1 {
         return Err(Failure::usage("--epoch identifies a single lease: name exactly one worker"));
     }
@@ -272,7 +334,8 @@ async fn resolve_target_workers(
             return Err(no_match_error(client, args).await);
         }
 
-        let (targets, skipped): (Vec<_>, Vec<_>) = workers.into_iter().partition(|worker| action.applies_to(worker));
+        let source = selection_source(args)?;
+        let (targets, skipped) = action.partition(workers, &source);
         if targets.is_empty() && skipped.iter().all(|worker| worker.state() == State::Retired) {
             let names = skipped.iter().map(|worker| short_name(&worker.name).to_owned());
             let names = formatting::join_names_with_limit(names, MAX_LISTED_NAMES);
@@ -281,7 +344,8 @@ async fn resolve_target_workers(
                  to a retired worker only if you name it."
             ));
         }
-        return Ok(targets.into_iter().map(|worker| (worker.name.clone(), worker)).collect());
+        let workers = targets.into_iter().map(|worker| (worker.name.clone(), worker)).collect();
+        return Ok(Targets { source, workers, skipped });
     }
 
     let mut targets = BTreeMap::new();
@@ -293,7 +357,17 @@ async fn resolve_target_workers(
         }
         targets.insert(name.clone(), Worker { name, ..Default::default() });
     }
-    Ok(targets)
+    let source = Source { kind: v1::source::Kind::Worker.into(), selection: String::new() };
+    Ok(Targets { source, workers: targets, skipped: Vec::new() })
+}
+
+/// Returns the source of an action with `--host` or `--selector`. `--pool` only narrows a selection, so it is not a
+/// part of the source, and a host's orders can be undone one pool at a time.
+fn selection_source(args: &WorkerOperationArgs) -> Result<Source, Failure> {
+    let selector = names::build_selector(args.host.as_deref(), args.selector.as_deref().unwrap_or_default())?;
+    let selector =
+        remuda_wire::selector::parse(&selector).map_err(|error| Failure::usage(format!("--selector: {error}")))?;
+    Ok(source_for_selector(&selector))
 }
 
 pub(super) async fn list_selected_workers(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
@@ -325,7 +399,10 @@ async fn wait_until_workers_free(client: &Client, args: &WorkerOperationArgs) ->
     let mut line = StatusLine::default();
     loop {
         let workers = list_selected_workers(client, args).await?;
-        let in_use = workers.iter().filter(|worker| matches!(worker.state(), State::Busy | State::Cleaning));
+        // A former holder may still be working even if the worker is Lost, Retired or in Maintenance.
+        let is_in_use =
+            |worker: &&Worker| matches!(worker.state(), State::Busy | State::Cleaning) || worker.handover.is_some();
+        let in_use = workers.iter().filter(is_in_use);
         let describe = |worker: &Worker| match &worker.lease {
             Some(lease) => format!("{} on {}", lease.job_id, short_name(&worker.name)),
             None if worker.handover.is_some() => format!("the former holder of {}", short_name(&worker.name)),

@@ -33,7 +33,7 @@ grant; set_root 'root.start=["false"]' 'root.prepare=["false"]'; fact state; fac
 # No job has to fail before an idle worker notices that a directory is gone.
 for on_demand in true false; do
   grant root.on_demand=$on_demand; mv ~/data ~/moved; when 'fact state | grep Maintenance'
-  mv ~/moved ~/data; remuda worker resume w-1 > /dev/null; in_image $OPEN/ci:1 "ls $HOME/data"; free
+  mv ~/moved ~/data; remuda worker resume w-1 &> /dev/null; in_image $OPEN/ci:1 "ls $HOME/data"; free
 done
 #> secret
 #> secret

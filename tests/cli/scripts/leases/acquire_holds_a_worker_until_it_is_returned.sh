@@ -33,7 +33,7 @@ exits 125 'no longer holds' remuda acquire --pool default/w-1 --ttl 5s --wait 30
   sh -c 'remuda worker drain w-1 --now > /dev/null; sleep 98760; true'
 grep -c 'no longer holds' ~/errors; ! grep -las '^sleep.98760' /proc/[0-9]*/cmdline
 #> 1
-remuda worker uncordon w-1 > /dev/null; when_workers available 2
+remuda worker uncordon w-1 &> /dev/null; when_workers available 2
 
 ## commands default to the only lease
 quiet $acquire --wait 30s --ttl 5m; remuda exec -- echo one; quiet remuda renew

@@ -32,11 +32,11 @@ one_host; remuda worker cordon $worker > /dev/null; lose_machine; job 'echo repl
 ## a cordon during a drain outlasts its worker, until an operator removes it
 one_host; remuda acquire --wait 20s &> /dev/null; remuda hosts drain $host > /dev/null
 remuda worker uncordon $worker > /dev/null
-#> warning: {} is still due to retire, and gets no more jobs
+#> warning: {} is still kept out by: retirement by {}: drained by an operator
 remuda worker cordon $worker > /dev/null; remuda return &> /dev/null
 when 'remuda worker get $worker | grep "^state *Retired"'; hosts '.hosts[0].held' 2> /dev/null
 #> true
 remuda worker uncordon --pool $POOL --host $(remuda worker list --pool $POOL -o json | jq -r '.workers[0].labels.host') > /dev/null
 #> warning: nothing was changed, because all selected workers are retired: {}. Some actions apply to a retired worker only if you name it.
 remuda worker uncordon $worker > /dev/null; settled 0
-#> [exit 0]
+#> remuda: removed from {}: cordon by {}

@@ -12,7 +12,7 @@ finish_job first; quiet remuda return db/a --job first --outcome broken --work-s
 : > ~/a; : > ~/b; remuda worker resume --pool db --selector os=linux --free > /dev/null; when 'grep reset ~/b'; cat ~/a
 #> remuda: skipped the workers that are not free: db/a (Maintenance)
 remuda worker resume --pool db --selector os=linux > /dev/null; when_workers available 2
-#> warning: revoked DECLARED_BROKEN for db/a; `--free` leaves such workers alone
+#> remuda: removed from db/a: declared broken by job first
 quiet remuda return db/a --job first --outcome broken; remuda worker get db/a -o json | jq -r .worker.state
 #> STATE_AVAILABLE
 

@@ -35,6 +35,7 @@ kill -0 $! && remuda return > /dev/null; wait; sort drained | grep free
 #> farm/a is free, and cordoned.
 #> farm/b is free, and cordoned.
 remuda worker uncordon --host vm-2 > /dev/null; when_workers available 5
+#> remuda: removed from farm/a, farm/b: cordon of host=vm-2 by {}
 
 ## Tab
 eval "$(remuda completions bash)"; offered run --pool f

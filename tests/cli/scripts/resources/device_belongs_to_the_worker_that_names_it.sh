@@ -17,7 +17,7 @@ open_and_unplug() {
   on 1 "$opens"; on 2 "$opens"
   mv /dev/gpu0 /dev/unplugged; on 1 'echo ran' 2>&1 | grep -o '^ran\|device /dev/gpu0 is missing' | uniq
   when 'fact state | grep Maintenance'; fact evidence | grep -o 'device /dev/gpu0 is missing'; on 2 'echo unaffected'
-  mv /dev/unplugged /dev/gpu0; remuda worker resume w-1 > /dev/null; free
+  mv /dev/unplugged /dev/gpu0; remuda worker resume w-1 &> /dev/null; free
 }
 open_and_unplug | tee plain
 #> gpu0 alias0 zero

@@ -87,7 +87,7 @@ cat out
 ## a job declares its worker unfit
 job 'echo broken > $REMUDA_OUTCOME' 2> /dev/null; fact state
 #> Maintenance
-remuda worker resume w-1 > /dev/null; free
+remuda worker resume w-1 &> /dev/null; free
 
 ## a program that is not there
 remuda run -- nothing 2> /dev/null

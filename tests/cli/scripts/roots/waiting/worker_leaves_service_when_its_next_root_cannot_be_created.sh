@@ -5,7 +5,7 @@
 #: dev --workers 1 --root ~/system
 
 out_of_service() { when 'fact state | grep Maintenance'; fact about; fact evidence; }
-resume() { remuda worker resume w-1 > /dev/null; job 'echo back'; }
+resume() { remuda worker resume w-1 &> /dev/null; job 'echo back'; }
 
 ## the start command begins to fail
 mkdir -m 755 ~/gate; touch ~/gate/open
