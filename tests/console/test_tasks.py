@@ -61,6 +61,28 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     console.until("[...document.querySelectorAll('.rows .tr')].every((row) => row.textContent.includes('Available'))")
 
 
+def test_resuming_a_host_leaves_a_colleagues_order_in_force(cluster, console):
+    workers = ["rack-9-a", "rack-9-b"]
+    cluster.agent(*workers, host="vm-9")
+    for worker in workers:
+        cluster.until(f"default/{worker}", "AVAILABLE")
+    cluster.run("worker", "maintenance", "default/rack-9-a", "--actor", "ann", "--reason", "<b>bad disk</b>")
+    cluster.run("worker", "maintenance", "--host", "vm-9", "--actor", "bob")
+
+    console.go("#/pools/default/workers/rack-9-a")
+    console.shows("Maintenance by ann: <b>bad disk</b>")
+    console.shows("Maintenance of host=vm-9 by bob")
+    console.click("main a", "host vm-9")
+    console.click("main button", "Resume…")
+    console.shows("This undoes only the orders for the whole host.")
+    console.click("dialog button", "Resume")
+
+    cluster.until("default/rack-9-b", "AVAILABLE")
+    console.until("!document.querySelector('dialog')")
+    kept = cluster.until("default/rack-9-a", "MAINTENANCE")
+    assert [obligation["actor"] for obligation in kept["obligations"]] == ["ann"]
+
+
 def test_the_pool_that_needs_two_more_workers_is_named(cluster, console):
     cluster.run("pool", "create", "small", "--set", "hosts.max_wait=1s")
     cluster.agent("small-1", pool="small")

@@ -60,7 +60,7 @@ mod limits {
 }
 
 /// The fields of workers that the console shows in lists; `web/api.js` asks for the same.
-const WORKER_LIST_FIELDS: [&str; 20] = [
+const WORKER_LIST_FIELDS: [&str; 21] = [
     "name",
     "state",
     "labels",
@@ -68,6 +68,7 @@ const WORKER_LIST_FIELDS: [&str; 20] = [
     "agent",
     "execution_endpoint",
     "cordon",
+    "obligations",
     "run",
     "handover",
     "lease.job_id",

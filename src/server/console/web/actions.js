@@ -2,7 +2,7 @@
 // command. The dialog always opens with the least disruptive options, and does not remember earlier choices.
 import { announce, h, refill } from "./dom.js";
 import { plural, shortName } from "./format.js";
-import { ACTIONS, command, sendAction } from "./orders.js";
+import { ACTIONS, commands, sendAction, workersWithHostOrder } from "./orders.js";
 import { workerState } from "./states.js";
 import { readOnlyReason } from "./store.js";
 
@@ -57,36 +57,54 @@ export function copyable(text) {
 }
 
 /**
+ * Returns the workers to which an action is sent.
+ * @param {Verb} verb @param {Worker[]} all @param {string | undefined} host
+ */
+function eligibleWorkers(verb, all, host) {
+  const ordered = workersWithHostOrder(verb, all, host);
+  return ordered.length ? ordered : all.filter(ACTIONS[verb].can);
+}
+
+/**
  * Returns sentences that describe what an action will do, and how many of the workers it skips.
  * @param {Verb} verb @param {Worker[]} all @param {ActionOptions} chosen @param {PoolContext} poolContext
+ * @param {string | undefined} host
  */
-function describeEffects(verb, all, chosen, poolContext) {
+function describeEffects(verb, all, chosen, poolContext, host) {
   const action = ACTIONS[verb];
-  const eligible = all.filter(action.can);
+  const eligible = eligibleWorkers(verb, all, host);
   const [worker] = eligible;
   if (!worker) return [`Its state has changed. ${action.not}`];
-  if (all.length === 1) return action.effects(worker, chosen, poolContext).filter(Boolean);
+
+  const effects = all.length === 1
+    ? action.effects(worker, chosen, poolContext)
+    : action.many(eligible.filter((one) => one.lease).length, chosen, poolContext);
   const skipped = all.length - eligible.length;
+  const leftOut = `${plural(skipped, "worker is", "workers are")} left out.`;
+  if (workersWithHostOrder(verb, all, host).length) {
+    const scope = "This undoes only the orders for the whole host. A worker that is out for another reason stays out.";
+    return [...effects, scope, skipped ? leftOut : ""].filter(Boolean);
+  }
+
   const skipReason = skipped === 1
     ? action.not
     : action.not.replace("It is", "They are").replace("Its agent is", "Their agents are");
-  return [
-    ...action.many(eligible.filter((one) => one.lease).length, chosen, poolContext),
-    skipped ? `${plural(skipped, "worker is", "workers are")} left out. ${skipReason}` : "",
-  ].filter(Boolean);
+  const isUndo = verb === "resume" || verb === "uncordon";
+  const scope = host && isUndo ? "Another operator's orders for single workers stay in force." : "";
+  return [...effects, scope, skipped ? `${leftOut} ${skipReason}` : ""].filter(Boolean);
 }
 
 /**
  * Sends an action for each worker, a few at a time, and returns the failures.
- * @param {Verb} verb @param {Worker[]} workers @param {ActionOptions} chosen
+ * @param {Verb} verb @param {Worker[]} workers @param {ActionOptions} chosen @param {string | undefined} host
  */
-async function sendToAll(verb, workers, chosen) {
+async function sendToAll(verb, workers, chosen, host) {
   /** @type {{worker: Worker, problem: import("./api.js").ApiError}[]} */
   const refused = [];
   const remaining = [...workers];
   const next = async () => {
     for (let worker = remaining.shift(); worker; worker = remaining.shift()) {
-      const problem = await sendAction(verb, worker, chosen);
+      const problem = await sendAction(verb, worker, chosen, host);
       if (problem) refused.push({ worker, problem });
     }
   };
@@ -132,8 +150,9 @@ function optionFields(verb, eligible, chosen, changed) {
 /**
  * Opens the confirmation dialog for an action. Workers to which the action does not apply are skipped.
  * @param {Verb} verb @param {Worker[]} all @param {() => PoolContext} poolContext returns the pool's current state
+ * @param {string} [host] the `host` label, if the workers were selected by their host
  */
-export function ask(verb, all, poolContext) {
+export function ask(verb, all, poolContext, host) {
   const action = ACTIONS[verb];
   /** @type {ActionOptions} */
   const chosen = { reason: "" };
@@ -145,7 +164,7 @@ export function ask(verb, all, poolContext) {
    * The workers to which the action applies, as the dialog last showed them. They are copies, because the originals
    * keep changing while the user reads and while requests are sent.
    */
-  let eligible = all.filter(action.can);
+  let eligible = eligibleWorkers(verb, all, host);
   const list = h("ul", { class: "effects" });
   const refusal = h("div", { class: "refusal", role: "alert" });
   const line = copyable("");
@@ -154,13 +173,13 @@ export function ask(verb, all, poolContext) {
     // Pause only for a single worker. In a busy pool some lease is always changing, and only the totals matter.
     if (lastHolders !== holders() && all.length === 1) pausedUntil = Date.now() + CONFIRM_DELAY_MS;
     lastHolders = holders();
-    eligible = all.filter(action.can).map((worker) => ({ ...worker }));
+    eligible = eligibleWorkers(verb, all, host).map((worker) => ({ ...worker }));
     fields.forEach((field, i) => {
       const asked = action.fields?.[i]?.asked;
       field.hidden = Boolean(asked) && !eligible.some((worker) => asked?.(worker));
     });
-    refill(list, describeEffects(verb, all, chosen, poolContext()).map((text) => h("li", {}, text)));
-    line.set(eligible.map((worker) => command(verb, worker, chosen)).join("\n"));
+    refill(list, describeEffects(verb, all, chosen, poolContext(), host).map((text) => h("li", {}, text)));
+    line.set(commands(verb, eligible, chosen, host));
     submitButton.disabled = !eligible.length || sending || Date.now() < pausedUntil || Boolean(readOnlyReason());
     submitButton.title = readOnlyReason();
     submitButton.classList.toggle("harsh", Boolean(action.harsh?.(chosen)));
@@ -175,7 +194,7 @@ export function ask(verb, all, poolContext) {
     if (sending || submitButton.disabled) return;
     [sending, submitButton.disabled] = [true, true];
     const targets = [...eligible];
-    const refused = await sendToAll(verb, targets, { ...chosen });
+    const refused = await sendToAll(verb, targets, { ...chosen }, host);
     if (!refused.length) {
       dialog.close();
       return announce(`${action.label}: done`);
@@ -231,15 +250,16 @@ export function openDialog(props, ...content) {
  * Creates the action buttons for these workers. Each button keeps its position, and a disabled one explains why it is
  * disabled.
  * @param {Worker[]} all @param {() => PoolContext} poolContext @param {string} [recommended] the action to highlight
+ * @param {string} [host] the `host` label, if the workers were selected by their host
  */
-export function actionButtons(all, poolContext, recommended) {
+export function actionButtons(all, poolContext, recommended, host) {
   const disabledReason = (/** @type {Verb} */ verb) =>
     readOnlyReason() || (all.some(ACTIONS[verb].can) ? "" : ACTIONS[verb].not);
   // Read the action at click time, because `refill` may have reused the button for another action.
   const onClick = (/** @type {Event} */ event) => {
     const verb = /** @type {Verb} */ (/** @type {HTMLElement} */ (event.currentTarget).dataset.verb);
     if (disabledReason(verb)) announce(disabledReason(verb));
-    else ask(verb, all, poolContext);
+    else ask(verb, all, poolContext, host);
   };
   /** @type {Verb[]} */
   const verbs = [

@@ -18,7 +18,7 @@ const [PAGE_ATTEMPTS, LIST_ATTEMPTS] = [12, 3];
 
 /** The worker fields that lists display. This must match the fields that the event stream sends; see `live.rs`. */
 export const WORKER_FIELDS =
-  "name,state,labels,uses,agent,executionEndpoint,cordon,run,handover,lease.jobId,lease.epoch,lease.grantedAt,maintenance.reason,maintenance.subject,maintenance.actor,maintenance.actorReason,maintenance.retryAtMs,maintenance.givenUp,retiredReason,since";
+  "name,state,labels,uses,agent,executionEndpoint,cordon,obligations,run,handover,lease.jobId,lease.epoch,lease.grantedAt,maintenance.reason,maintenance.subject,maintenance.actor,maintenance.actorReason,maintenance.retryAtMs,maintenance.givenUp,retiredReason,since";
 
 /** Request options for a stale read, which this replica can serve even without a leader. */
 export const STALE = { read: { consistency: "CONSISTENCY_STALE" } };

@@ -363,10 +363,36 @@ export const ACTIONS = {
  * Returns the `remuda` command that is equivalent to an action.
  * @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen
  */
-export function command(verb, worker, chosen) {
+function command(verb, worker, chosen) {
   const flags = ACTIONS[verb].flags?.(worker, chosen) ?? [];
   const reason = chosen.reason ? [`--reason ${quote(chosen.reason)}`] : [];
   return ["remuda worker", verb, quote(shortName(worker.name)), ...flags, ...reason].join(" ");
+}
+
+/**
+ * Returns the `remuda` commands that are equivalent to an action on several workers, one on each line.
+ * @param {Verb} verb @param {Worker[]} workers @param {ActionOptions} chosen @param {string | undefined} host
+ */
+export function commands(verb, workers, chosen, host) {
+  if (!host || (verb !== "resume" && verb !== "uncordon")) {
+    return workers.map((worker) => command(verb, worker, chosen)).join("\n");
+  }
+  const reason = chosen.reason ? ` --reason ${quote(chosen.reason)}` : "";
+  const pools = new Set(workers.map(({ name }) => poolId(name)));
+  return [...pools].map((pool) => `remuda worker ${verb} --host ${quote(host)} --pool ${pool}${reason}`).join("\n");
+}
+
+/**
+ * Returns the workers on which an action would take back an order that was given for their whole host. If there are
+ * any, the action leaves the other workers alone, as `--host` does on the command line.
+ * @param {Verb} verb @param {Worker[]} all @param {string | undefined} host
+ */
+export function workersWithHostOrder(verb, all, host) {
+  if (!host || (verb !== "resume" && verb !== "uncordon")) return [];
+  const isUndone = (/** @type {import("./types.d.ts").Obligation} */ { kind, source, endsWithUncordon }) =>
+    source?.selection === `host=${host}` &&
+    (verb === "uncordon" ? endsWithUncordon : ["KIND_MAINTENANCE", "KIND_HOLD", "KIND_RETIREMENT"].includes(kind));
+  return all.filter((worker) => ACTIONS[verb].can(worker) && worker.obligations?.some(isUndone));
 }
 
 const pause = (/** @type {number} */ ms) => new Promise((done) => setTimeout(done, ms));
@@ -375,13 +401,21 @@ const pause = (/** @type {number} */ ms) => new Promise((done) => setTimeout(don
  * Sends an action for one worker. Retries if there is no response or the cluster is unavailable. All attempts have the
  * same request ID, so the action takes effect at most once.
  * @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen
+ * @param {string} [host] the `host` label, if the action is for all displayed workers of that host
  * @returns {Promise<ApiError | null>} the error, or null on success
  */
-export async function sendAction(verb, worker, chosen) {
+export async function sendAction(verb, worker, chosen, host) {
   const { method, request } = ACTIONS[verb];
   const id = [...crypto.getRandomValues(new Uint32Array(4))].map((n) => n.toString(16).padStart(8, "0")).join("");
   const notAfterMs = String(Number(state.header.logTimeMs ?? 0) + RETRY_WINDOW_MS);
-  const fields = { name: worker.name, actor: ACTOR, reason: chosen.reason, ...request?.(worker, chosen) };
+  const source = host ? { kind: "KIND_SELECTION", selection: `host=${host}` } : { kind: "KIND_WORKER" };
+  const fields = {
+    name: worker.name,
+    actor: ACTOR,
+    reason: chosen.reason,
+    ...(["release", "confirm-stopped"].includes(verb) ? {} : { source }),
+    ...request?.(worker, chosen),
+  };
   for (let attempt = 1;; attempt++) {
     try {
       await call(`WorkerService/${method}`, { ...fields, request: { requestId: id, notAfterMs, attempt } });

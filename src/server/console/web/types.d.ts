@@ -21,6 +21,16 @@ export interface Cordon {
   then?: string;
 }
 
+export interface Obligation {
+  kind: string;
+  source?: { kind?: string; selection?: string };
+  actor?: string;
+  reason?: string;
+  deadlineMs?: string;
+  remaining?: string;
+  endsWithUncordon?: boolean;
+}
+
 export interface Lease {
   jobId: string;
   jobLabels?: Record<string, string>;
@@ -62,6 +72,7 @@ export interface Worker {
   uses?: string;
   agent?: string;
   cordon?: Cordon;
+  obligations?: Obligation[];
   run?: Run;
   handover?: Handover;
   lease?: Lease;

@@ -151,6 +151,12 @@ export function filters(id, query, changed) {
       const matches = textFilter(text, all);
       return all.filter((worker) => (!chosen.size || chosen.has(workerState(worker))) && matches(worker));
     },
+    /** Returns the `host` label of the host that the text filter names, unless there is also a filter by state. */
+    host() {
+      const named = all.find(({ agent, labels }) => agent === text || labels?.host === text);
+      const host = named?.labels?.host;
+      return !chosen.size && this.fitting().every(({ labels }) => labels?.host === host) ? host : undefined;
+    },
     any: () => chosen.size > 0 || text !== "",
     /** Returns the name of the current grouping. `group` returns its function. */
     by: () => by || "name",

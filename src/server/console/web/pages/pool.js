@@ -104,14 +104,14 @@ function title(id) {
 
 /**
  * Renders the action buttons for all displayed workers. An action is highlighted if it is recommended for all of them.
- * @param {Worker[]} shown
+ * @param {Worker[]} shown @param {string | undefined} host the `host` label, if the workers are filtered only by host
  */
-function bulkActions(shown) {
+function bulkActions(shown, host) {
   const [recommended, ...others] = new Set(shown.map((worker) => explainWorker(worker, {}).verb));
   const label = shown.length === 1 ? "For this one:" : `For all ${shown.length}:`;
   return [
     h("span", {}, label),
-    actionButtons(shown, () => poolContextFor(shown), others.length ? undefined : recommended),
+    actionButtons(shown, () => poolContextFor(shown), others.length ? undefined : recommended, host),
   ];
 }
 
@@ -159,7 +159,7 @@ function workerViews(id, filter) {
       rows.show(shown);
       refill(reading, summary());
       const few = filter.any() && shown.length > 0 && shown.length <= MAX_BULK_WORKERS;
-      bulkActionBar.replaceChildren(...(few ? bulkActions(shown) : []));
+      bulkActionBar.replaceChildren(...(few ? bulkActions(shown, filter.host()) : []));
     },
     /** @param {Worker[]} changed */
     follow(changed) {
@@ -170,7 +170,7 @@ function workerViews(id, filter) {
     /** Redraws the changed rows, and updates which actions are enabled. Called every second. */
     each() {
       refreshTable();
-      if (bulkActionBar.hasChildNodes()) refill(bulkActionBar, bulkActions(shown));
+      if (bulkActionBar.hasChildNodes()) refill(bulkActionBar, bulkActions(shown, filter.host()));
     },
     number: () => shown.length,
     close() {

@@ -176,6 +176,33 @@ function recentFailures({ name, falls = [] }) {
   return falls.length ? [h("h2", {}, "Recent failures"), h("ol", { class: "falls" }, items)] : [];
 }
 
+/** The name of each kind of obligation. @type {Record<string, string>} */
+const OBLIGATION_NAMES = {
+  KIND_CORDON: "Cordon",
+  KIND_DRAIN: "Drain",
+  KIND_MAINTENANCE: "Maintenance",
+  KIND_HOLD: "Hold",
+  KIND_RETIREMENT: "Retirement",
+  KIND_BROKEN: "Declared broken",
+  KIND_DO_NOT_REUSE: "Declared not reusable",
+  KIND_DEPARTURE: "Given up",
+  KIND_PREEMPTION: "Preemption",
+  KIND_FAILED_CHECK: "Failed check",
+  KIND_QUARANTINE: "Quarantine for failed jobs",
+  KIND_UNCLEANED_JOB: "Not cleaned since its use",
+};
+
+/** Renders every reason why the worker is not offered. @param {Worker} worker */
+function obligationList({ obligations = [] }) {
+  const items = obligations.map(({ kind, source, actor, reason, remaining }) => {
+    const selection = source?.selection ? ` of ${source.selection}` : "";
+    const by = actor ? ` by ${source?.kind === "KIND_JOB" ? "job " : ""}${actor}` : "";
+    const due = remaining ? h("span", { class: "dim" }, ` (due in ${formatDuration(seconds(remaining))})`) : null;
+    return h("li", {}, h("b", {}, OBLIGATION_NAMES[kind] ?? kind), selection, by, reason ? `: ${reason}` : "", due);
+  });
+  return items.length ? [h("h2", {}, "Kept out by"), h("ul", { class: "falls" }, items)] : [];
+}
+
 /** @param {Worker} worker */
 function facts(worker) {
   const rest = worker.probation ? `${plural(worker.probation, "lease")} more must succeed` : "";
@@ -294,7 +321,7 @@ export async function worker(pool, id, query) {
     const receipt = returns.find((ret) => ret.receipt)?.receipt;
     refill(healthSection, health(current, receipt));
     healthSection.hidden = !healthSection.hasChildNodes();
-    refill(factsSection, recentFailures(current), facts(current));
+    refill(factsSection, obligationList(current), recentFailures(current), facts(current));
   };
   try {
     await read();
