@@ -1,7 +1,8 @@
 //! Checks that a worker is neither offered nor leased while a declaration or an operator's order applies to it.
 //!
 //! An obligation begins when the cluster acknowledges it, and ends only when a client sets out to revoke it. Both come
-//! from the clients' own records, so no event can excuse an offer, not even the removal of the worker.
+//! from the clients' own records, so no event can excuse an offer, not even the removal of the worker. Undoing a
+//! selection's order does not revoke the other obligations.
 
 #[cfg(test)]
 mod tests;
@@ -12,7 +13,7 @@ use remuda_tests::guarantees::history::Condition::{Available, Busy};
 use remuda_tests::guarantees::history::Event;
 
 use super::verdict::Finding;
-use crate::history::observations::Detail;
+use crate::history::observations::{Detail, Obligation, OrderSource};
 
 /// Checks every acknowledged obligation against the log. Returns `None` if the run has none.
 pub(super) fn run_checker(events: &[Event], details: &[Detail]) -> Option<Finding> {
@@ -21,18 +22,21 @@ pub(super) fn run_checker(events: &[Event], details: &[Detail]) -> Option<Findin
         transitions.entry(&event.worker).or_default().push(event);
     }
 
-    // One client makes all calls about a worker, so going backward finds the revocation that follows each obligation.
-    let mut next_revocations = BTreeMap::new();
+    // One client makes all calls about a worker, so going backward finds the revocations that follow each obligation.
+    let mut later_revocations: BTreeMap<&String, Vec<(&Option<OrderSource>, u64)>> = BTreeMap::new();
     let mut checked = 0;
     let mut violations = Vec::new();
     for detail in details.iter().rev() {
         match detail {
-            Detail::Revoking { worker, after } => {
-                next_revocations.insert(worker, *after);
+            Detail::Revoking { worker, after, source } => {
+                later_revocations.entry(worker).or_default().push((source, *after));
             }
-            Detail::Imposed { worker, obligation, revision } => {
+            Detail::Imposed { worker, obligation, revision, source } => {
                 checked += 1;
-                let until = next_revocations.get(worker).copied().unwrap_or(u64::MAX);
+                let revocations = later_revocations.get(worker).into_iter().flatten();
+                let applicable =
+                    revocations.filter(|(revoker, _)| may_revoke(revoker.as_ref(), source.as_ref(), *obligation));
+                let until = applicable.map(|(_, after)| *after).min().unwrap_or(u64::MAX);
                 let offer = transitions.get(worker.as_str()).and_then(|all| first_offer(all, *revision, until));
                 violations.extend(offer.map(|event| {
                     let at = event.position();
@@ -45,6 +49,18 @@ pub(super) fn run_checker(events: &[Event], details: &[Detail]) -> Option<Findin
 
     violations.reverse();
     (checked > 0).then(|| Finding::new("obligations", checked, violations, Vec::new()))
+}
+
+/// Returns `true` if a revocation may end an obligation, given the sources of both.
+///
+/// The clients use a selection only to undo its own orders. It may then also end the orders that have no source, but
+/// neither a declaration nor an order that was given in another way.
+fn may_revoke(revoker: Option<&OrderSource>, source: Option<&OrderSource>, obligation: Obligation) -> bool {
+    match (revoker, source) {
+        (None | Some(OrderSource::Worker), _) => true,
+        (Some(OrderSource::Selection(_)), None) => !matches!(obligation, Obligation::Broken | Obligation::DoNotReuse),
+        (Some(selection), Some(source)) => selection == source,
+    }
 }
 
 /// Returns the transition that left a worker Available at revision `from`, or that offered or leased it after that and

@@ -53,9 +53,16 @@ pub(crate) enum Detail {
     /// A call with a lease's epoch and job id, but another secret, was accepted or refused.
     WrongSecret { call: LeaseCall, worker: String, epoch: u64, accepted: bool },
     /// The cluster acknowledged a declaration or an operator's order at `revision`.
-    Imposed { worker: String, obligation: Obligation, revision: u64 },
-    /// A client is about to revoke the worker's obligations. It has already seen the revision `after`.
-    Revoking { worker: String, after: u64 },
+    Imposed { worker: String, obligation: Obligation, revision: u64, source: Option<OrderSource> },
+    /// A client is about to revoke the obligations that `source` may end. It has already seen the revision `after`.
+    Revoking { worker: String, after: u64, source: Option<OrderSource> },
+}
+
+/// The way in which an operator chose a worker, if the call says so.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum OrderSource {
+    Worker,
+    Selection(String),
 }
 
 /// A declaration or an operator's order that keeps a worker out of service.

@@ -39,6 +39,7 @@ pub(crate) enum Script {
     WrongSecret,
     Confirmations,
     LateDeclarations,
+    TwoOperators,
 }
 
 impl Script {

@@ -12,6 +12,7 @@ mod returns;
 mod sessions;
 mod stage;
 mod states;
+mod two_operators;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -109,6 +110,7 @@ async fn run_script(script: Script, stage: &mut Stage) -> Result<(), Failure> {
         Script::Confirmations => returns::confirmations(stage).await,
         Script::LateDeclarations => obligations::late_declarations(stage).await,
         Script::LongAbsence => obligations::long_absence(stage).await,
+        Script::TwoOperators => two_operators::two_operators(stage).await,
         Script::Lost => states::lost(stage).await,
         Script::IdleCheck => states::idle_check(stage).await,
         Script::CleaningTimeout => states::cleaning_timeout(stage).await,

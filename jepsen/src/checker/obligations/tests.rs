@@ -4,7 +4,6 @@ use remuda_tests::guarantees::history::Condition::{self, Cleaning, Maintenance, 
 
 use super::*;
 use crate::checker::model::sample::SampleLog;
-use crate::history::observations::Obligation;
 
 const WORKER: &str = "p/w";
 
@@ -20,11 +19,11 @@ fn log_of<const N: usize>(states: [Option<Condition>; N]) -> Vec<Event> {
 }
 
 fn imposed(revision: u64) -> Detail {
-    Detail::Imposed { worker: WORKER.into(), obligation: Obligation::Broken, revision }
+    Detail::Imposed { worker: WORKER.into(), obligation: Obligation::Broken, revision, source: None }
 }
 
 fn revoking(worker: &str, after: u64) -> Detail {
-    Detail::Revoking { worker: worker.into(), after }
+    Detail::Revoking { worker: worker.into(), after, source: None }
 }
 
 fn is_valid(events: &[Event], details: &[Detail]) -> bool {
@@ -65,6 +64,24 @@ fn only_a_revocation_between_the_obligation_and_the_offer_allows_it() {
     assert!(!is_valid(&events, &[imposed(1), revoking(WORKER, 4)]));
     assert!(!is_valid(&events, &[imposed(1), revoking("p/other", 1)]));
     assert!(!is_valid(&events, &[imposed(1), revoking(WORKER, 1), imposed(2)]));
+}
+
+#[test]
+fn a_selection_revokes_only_its_own_orders_and_those_without_a_source() {
+    let events = log_of([Maintenance, Cleaning, Ready, Available].map(Some));
+    let selection = |text: &str| Some(OrderSource::Selection(text.into()));
+    let allows_offer = |obligation, source, revoker| {
+        let imposed = Detail::Imposed { worker: WORKER.into(), obligation, revision: 1, source };
+        is_valid(&events, &[imposed, Detail::Revoking { worker: WORKER.into(), after: 1, source: revoker }])
+    };
+
+    assert!(allows_offer(Obligation::Maintenance, selection("host=a"), selection("host=a")));
+    assert!(allows_offer(Obligation::Maintenance, None, selection("host=a")));
+    assert!(allows_offer(Obligation::Maintenance, selection("host=a"), Some(OrderSource::Worker)));
+
+    assert!(!allows_offer(Obligation::Maintenance, Some(OrderSource::Worker), selection("host=a")));
+    assert!(!allows_offer(Obligation::Maintenance, selection("gpu"), selection("host=a")));
+    assert!(!allows_offer(Obligation::Broken, None, selection("host=a")));
 }
 
 #[test]

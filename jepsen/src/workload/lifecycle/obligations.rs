@@ -45,7 +45,7 @@ fn choose<T: Copy>(cases: &[T], epoch: u64) -> T {
     cases[usize::try_from(epoch % cases.len() as u64).expect("the remainder is less than a length")]
 }
 
-fn revision_of(header: Option<v1::ResponseHeader>) -> Step<u64> {
+pub(super) fn revision_of(header: Option<v1::ResponseHeader>) -> Step<u64> {
     header.map(|header| header.revision).ok_or_else(|| Failure::Unexpected("a response has no header".into()))
 }
 
@@ -54,15 +54,16 @@ fn record_imposed(stage: &Stage, worker: &str, obligation: Obligation, header: O
         worker: short_name(&stage.name(worker)),
         obligation,
         revision: revision_of(header)?,
+        source: None,
     })
 }
 
 /// Resumes a worker, which must then be Available after a cleaning.
-async fn revoke(stage: &Stage, worker: &str) -> Step {
+pub(super) async fn revoke(stage: &Stage, worker: &str) -> Step {
     // This is recorded first, because the resume may take effect even if its response is lost.
     let name = stage.name(worker);
     let read = stage.request(v1::GetWorkerRequest { name: name.clone(), read: None }).await?;
-    stage.record(&Detail::Revoking { worker: short_name(&name), after: revision_of(read.header)? })?;
+    stage.record(&Detail::Revoking { worker: short_name(&name), after: revision_of(read.header)?, source: None })?;
 
     stage.write(v1::ResumeWorkerRequest { name, ..Default::default() }).await?;
     stage.clean(worker, Available).await
@@ -100,7 +101,7 @@ async fn declare(stage: &Stage, worker: &str, lease: &v1::Lease, call: ReturnCal
 }
 
 /// Reports the worker as clean if it is being cleaned.
-async fn finish_cleaning(stage: &Stage, worker: &str) -> Step {
+pub(super) async fn finish_cleaning(stage: &Stage, worker: &str) -> Step {
     if stage.read(worker).await?.0.state() == Cleaning { stage.report(worker, |_| {}).await } else { Ok(()) }
 }
 
@@ -167,7 +168,7 @@ pub(super) async fn late_declarations(stage: &mut Stage) -> Step {
 }
 
 /// Imposes an obligation on a worker whose latest lease has been returned.
-async fn impose(stage: &Stage, worker: &str, obligation: Obligation) -> Step {
+pub(super) async fn impose(stage: &Stage, worker: &str, obligation: Obligation) -> Step {
     let name = stage.name(worker);
     let header = match obligation {
         Obligation::Maintenance => stage.write(maintain(stage, worker)).await?.header,
