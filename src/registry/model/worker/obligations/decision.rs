@@ -14,7 +14,7 @@
 //! delays it. In both cases every record stays in the list.
 
 use super::{Obligation, ObligationKind, Source};
-use crate::model::worker::{RetiredReason, StateKind, StopOnly, WorkerState};
+use crate::model::worker::{StateKind, StopOnly, WorkerState};
 
 /// The way in which an operator keeps a managed host from being deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,7 +123,7 @@ impl UndoCommand {
 
         match record.kind {
             Kind::Maintenance | Kind::Hold | Kind::Departure => true,
-            Kind::Retirement => !matches!(state, WorkerState::Retired { reason: RetiredReason::Operator, .. }),
+            Kind::Retirement => !matches!(state, WorkerState::Retired { reason, .. } if !reason.allows_return()),
             // An operator can have inspected the worker only in Maintenance.
             Kind::Broken | Kind::DoNotReuse | Kind::FailedCheck(_) | Kind::Quarantine => {
                 state.kind() == StateKind::Maintenance
