@@ -53,6 +53,30 @@ fn the_earliest_deadline_ends_the_lease_and_only_its_own_actor_can_extend_it() {
 }
 
 #[test]
+fn a_later_drain_corrects_the_deadline_and_the_order_of_an_earlier_one() {
+    for (first, second, is_corrected) in [
+        (("ann", Source::Unknown), ("ann", host()), true),
+        (("ann", Source::Unknown), ("ann", Source::Worker), true),
+        (("ann", Source::Unknown), ("bob", Source::Unknown), true),
+        (("ann", host()), ("ann", Source::Worker), true),
+        (("ann", host()), ("ann", Source::Unknown), true),
+        (("ann", Source::Worker), ("ann", host()), false),
+        (("ann", Source::Unknown), ("bob", host()), false),
+        (("ann", host()), ("bob", host()), false),
+    ] {
+        let case = format!("{first:?}, then {second:?}");
+        let mut group = Group::upgraded(PoolSpec::default(), 1);
+        group.lease("w0", &[]).unwrap();
+        group.ok(order(first.0, first.1, Operation::Drain { within: Millis::mins(5), then: TargetState::Retired }));
+        group.ok(order(second.0, second.1, Operation::Drain { within: Millis::mins(60), then: TargetState::Ready }));
+
+        let left = group.row("w0").drain.as_ref().unwrap().deadline.since(LogTime(group.now));
+        assert_eq!(left, Millis::mins(if is_corrected { 60 } else { 5 }), "{case}");
+        assert_eq!(kinds(&group).contains(&ObligationKind::Retirement), !is_corrected, "{case}");
+    }
+}
+
+#[test]
 fn a_hold_outlasts_the_maintenance_of_its_host_and_then_ends_by_itself() {
     let spec = PoolSpec::default();
     let hold_max_age = spec.retention.hold_max_age;

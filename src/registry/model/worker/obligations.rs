@@ -196,19 +196,20 @@ impl Worker {
         self.edit_records(|records| add_record(records, record));
     }
 
-    /// Adds the record of a drain, and of the order that follows it. They replace an earlier drain that the same actor
-    /// gave in the same way, together with its order.
+    /// Adds the record of a drain, and of the order that follows it. An earlier drain that it
+    /// [corrects](Obligation::is_corrected_by) loses its deadline and its order, but still keeps the worker out.
     pub(crate) fn add_drain(&mut self, drain: Obligation, then: TargetState) {
         let order = ObligationKind::order_for(then).map(|kind| Obligation {
-            uncordon_ends: self.uncordon_rule_for_order(UncordonEnds::UntilCarriedOut),
+            uncordon_ends: self.uncordon_rule_for_order(&drain.source, UncordonEnds::UntilCarriedOut),
             ..Obligation::new(kind, drain.source.clone(), drain.audit.clone())
         });
 
         self.edit_records(|records| {
-            records.retain(|earlier| {
-                let is_own = earlier.source == drain.source && earlier.audit.actor == drain.audit.actor;
-                !(is_own && earlier.uncordon_ends == UncordonEnds::UntilCarriedOut)
-            });
+            records.retain(|it| !(it.uncordon_ends == UncordonEnds::UntilCarriedOut && it.is_corrected_by(&drain)));
+            for earlier in records.iter_mut().filter(|it| it.kind == drain.kind && it.is_corrected_by(&drain)) {
+                earlier.deadline = None;
+            }
+
             add_record(records, drain);
             if let Some(order) = order {
                 add_record(records, order);
@@ -220,14 +221,19 @@ impl Worker {
     pub(crate) fn add_move(&mut self, kind: ObligationKind, source: Source, audit: AuditInfo) {
         let mut order = Obligation::new(kind, source, audit);
         if order.kind.is_maintenance_order() {
-            order.uncordon_ends = self.uncordon_rule_for_order(UncordonEnds::Never);
+            order.uncordon_ends = self.uncordon_rule_for_order(&order.source, UncordonEnds::Never);
         }
         self.add_obligation(order);
     }
 
-    /// Returns whether an uncordon ends an order that is given now. `usual` applies unless the agent is away.
-    fn uncordon_rule_for_order(&self, usual: UncordonEnds) -> UncordonEnds {
-        if self.state.kind() == StateKind::Retired { UncordonEnds::Always } else { usual }
+    /// Returns whether an uncordon ends an order that is given now. `usual` applies unless the agent is away and the
+    /// order may be for a selection, which release 0.5.0 turned into a cordon.
+    fn uncordon_rule_for_order(&self, source: &Source, usual: UncordonEnds) -> UncordonEnds {
+        match (self.state.kind(), source) {
+            (StateKind::Retired, Source::Worker) => UncordonEnds::Never,
+            (StateKind::Retired, _) => UncordonEnds::Always,
+            _ => usual,
+        }
     }
 
     /// Records that the worker's agent is giving it up. `is_managed` says whether the worker is on a managed host, where

@@ -63,11 +63,13 @@ pub(super) struct Observation {
     pub(super) is_host_deleted: bool,
 }
 
-/// The reasons why an uncordon may also end Maintenance or a hold.
+/// The reasons why an uncordon may also end Maintenance or a hold, or why a drain has no deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Circumstance {
     UnfinishedDrain,
     AgentWasAway,
+    /// A later drain has taken the place of this one's deadline.
+    Corrected,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +101,8 @@ impl Model {
     pub(super) fn observe(&self) -> Observation {
         Observation {
             place: self.place,
-            has_lease_deadline: self.place == Place::Busy && self.has(Reason::Drain),
+            has_lease_deadline: self.place == Place::Busy
+                && self.entries.iter().any(|it| (it.0, it.2) == (Reason::Drain, None)),
             is_host_deleted: self.host == Host::Draining && self.is_gone() && !self.holds_host(),
         }
     }
@@ -117,8 +120,16 @@ impl Model {
             Action::Give(order, via) if order != Order::Retire && self.place != Place::Retired => self.give(order, via),
             Action::Resume(via) if can_change => self.resume(via),
             Action::Uncordon(via) if can_change => {
-                self.undo(via, |Entry(reason, _, why)| {
-                    matches!(reason, Reason::Cordon | Reason::Drain) || why.is_some()
+                let is_cordon = |reason| matches!(reason, Reason::Cordon | Reason::Drain);
+                let has_cordon = self.entries.iter().any(|it| is_cordon(it.0) && it.1 == Via::BobByHost);
+                let is_foreign = |by| match via {
+                    Via::AnnByHost => by != Via::AnnByName,
+                    Via::BobByHost => by != via,
+                    _ => false,
+                };
+                self.undo(via, |Entry(reason, by, why)| match why {
+                    Some(Circumstance::AgentWasAway) => !(has_cordon && is_foreign(by)),
+                    _ => is_cordon(reason) || why.is_some(),
                 });
             }
             Action::EndJob(declared) if self.place == Place::Busy => {
@@ -152,34 +163,44 @@ impl Model {
     }
 
     fn give(&mut self, order: Order, via: Via) {
-        let if_away = (self.place == Place::Away).then_some(Circumstance::AgentWasAway);
+        let is_away = self.place == Place::Away;
+        let if_away = (is_away && via != Via::AnnByName).then_some(Circumstance::AgentWasAway);
         match order {
             Order::Cordon => self.add(Entry(Reason::Cordon, via, None)),
             Order::Maintenance => self.add(Entry(Reason::Maintenance, via, if_away)),
             Order::Hold => self.add(Entry(Reason::Hold, via, if_away)),
             _ => {
-                self.entries.retain(|entry| (entry.1, entry.2) != (via, Some(Circumstance::UnfinishedDrain)));
+                let is_corrected = |by| by == via || (via, by) == (Via::AnnByName, Via::AnnByHost);
+                self.entries.retain(|it| !(is_corrected(it.1) && it.2 == Some(Circumstance::UnfinishedDrain)));
+                self.entries.retain(|it| (it.0, it.1) != (Reason::Drain, via));
+                for entry in self.entries.iter_mut().filter(|it| it.0 == Reason::Drain && is_corrected(it.1)) {
+                    entry.2 = Some(Circumstance::Corrected);
+                }
                 self.add(Entry(Reason::Drain, via, None));
             }
         }
         if order == Order::DrainThenMaintenance {
-            self.add(Entry(Reason::Maintenance, via, if_away.or(Some(Circumstance::UnfinishedDrain))));
+            self.add(Entry(
+                Reason::Maintenance,
+                via,
+                if is_away { if_away } else { Some(Circumstance::UnfinishedDrain) },
+            ));
         }
     }
 
     fn resume(&mut self, via: Via) {
         let place = self.place;
-        let is_limited = self.undo(via, |Entry(reason, ..)| match reason {
+        self.undo(via, |Entry(reason, ..)| match reason {
             Reason::Cordon | Reason::Drain => false,
             Reason::Maintenance | Reason::Hold => true,
             Reason::Retirement => place != Place::Retired,
             Reason::Broken | Reason::DoNotReuse => place == Place::Maintenance,
         });
-        self.is_agent_stopping &= is_limited;
+        self.is_agent_stopping &= matches!(via, Via::AnnByHost | Via::BobByHost);
     }
 
-    /// Removes the entries that `ends` selects, as far as `via` may. Returns `true` if it only undid its own orders.
-    fn undo(&mut self, via: Via, ends: impl Fn(Entry) -> bool) -> bool {
+    /// Removes the entries that `ends` selects, as far as `via` may.
+    fn undo(&mut self, via: Via, ends: impl Fn(Entry) -> bool) {
         let is_by_host = matches!(via, Via::AnnByHost | Via::BobByHost);
         let has_ordered = is_by_host && self.entries.iter().any(|entry| entry.1 == Via::BobByHost && ends(*entry));
         self.entries.retain(|entry| {
@@ -190,7 +211,6 @@ impl Model {
             };
             is_spared || !ends(*entry)
         });
-        has_ordered
     }
 
     /// Moves a worker without a job to the place that its entries demand.

@@ -13,6 +13,7 @@
 //! kept. It overrules the records before it for the last two questions. Maintenance or a hold that is ordered later
 //! delays it. In both cases every record stays in the list.
 
+use super::record::UncordonEnds;
 use super::{Obligation, ObligationKind, Source};
 use crate::model::worker::{StateKind, StopOnly, WorkerState};
 
@@ -93,13 +94,25 @@ impl Undo<'_> {
     /// | Names the worker, or has no source | All |
     /// | Has a selection that gave one of them | Those of the selection, and those without a source |
     /// | Has another selection | All, except other actors' orders for the named worker |
+    ///
+    /// A selection never cancels an agent's departure. If it has a cordon or drain to take back, an uncordon also spares
+    /// the Maintenance of other actors, which it could end only because the agent has been away.
     pub(crate) fn select(self, records: &[Obligation], state: &WorkerState) -> impl Fn(&Obligation) -> bool {
         let is_limited = self.is_limited_to_selection(records, state);
+        let is_own_cordon = |record: &Obligation| {
+            record.source == *self.source && matches!(record.kind, ObligationKind::Cordon | ObligationKind::Drain)
+        };
+        let ends_own_cordon = self.command == UndoCommand::Uncordon && records.iter().any(is_own_cordon);
 
         move |record| {
+            let is_own = *record.audit.actor == *self.actor;
             let is_in_scope = match self.source {
+                Source::Selection(_) if record.kind == ObligationKind::Departure => false,
+                Source::Selection(_) if ends_own_cordon && record.uncordon_ends == UncordonEnds::Always && !is_own => {
+                    false
+                }
                 Source::Selection(_) if is_limited => record.source == *self.source || record.source == Source::Unknown,
-                Source::Selection(_) => record.source != Source::Worker || *record.audit.actor == *self.actor,
+                Source::Selection(_) => record.source != Source::Worker || is_own,
                 Source::Unknown | Source::Worker | Source::Job | Source::System => true,
             };
             is_in_scope && self.command.ends(record, state)

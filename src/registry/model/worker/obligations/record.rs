@@ -142,6 +142,23 @@ impl Obligation {
         self.kind == other.kind && self.source == other.source && self.uncordon_ends == other.uncordon_ends
     }
 
+    /// Returns `true` if a new `drain` is meant to correct the earlier drain to which this record belongs.
+    ///
+    /// | The two drains | Corrected |
+    /// |---|---|
+    /// | Neither has a source, as for released clients | Yes |
+    /// | Different actors | No |
+    /// | The same actor, and the new one is for a selection | If the earlier one has that source or none |
+    /// | The same actor, otherwise | Yes |
+    pub(super) fn is_corrected_by(&self, drain: &Self) -> bool {
+        let is_same_actor = self.audit.actor == drain.audit.actor;
+        match (&self.source, &drain.source) {
+            (Source::Unknown, Source::Unknown) => true,
+            (earlier, Source::Selection(_)) => is_same_actor && [&Source::Unknown, &drain.source].contains(&earlier),
+            _ => is_same_actor,
+        }
+    }
+
     /// Returns `true` if `other` repeats this record, possibly with another reason or deadline.
     pub(super) fn is_repeated_by(&self, other: &Self) -> bool {
         self.is_like(other) && self.audit.actor == other.audit.actor
