@@ -7,12 +7,13 @@
 //! * All workers of a host are cordoned before waiting for any of them, so that no job moves to a worker that is about
 //!   to be drained too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use remuda_client::{Client, Error};
 use remuda_wire::convert::obligation::source_for_selector;
 use remuda_wire::reasons;
+use remuda_wire::v1::obligation::Kind;
 use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersResponse, Source, Then, Worker};
 
@@ -22,10 +23,10 @@ use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
 use crate::output::formatting::{self, short_name};
-use crate::output::streams;
 use crate::output::tables::{Tabular, summarize_worker_state};
 use crate::output::terminal::{self, StatusLine};
 use crate::output::{self, Format, NamedMessage};
+use crate::output::{obligations, streams};
 
 /// The interval at which draining workers are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -224,7 +225,8 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
         return Err(failure);
     }
 
-    let workers = wait_until_workers_free(&client, &args.operation).await?;
+    let drained = responses.iter().map(|response| response.worker.name.as_str()).collect();
+    let workers = wait_until_workers_free(&client, &args.operation, &drained).await?;
     let is_dirty = |worker: &&Worker| !worker.uncleaned_job_id.is_empty();
     let describe = |worker: &Worker| format!("{} (job {})", short_name(&worker.name), worker.uncleaned_job_id);
     let dirty = formatting::join_names_with_limit(workers.iter().filter(is_dirty).map(describe), MAX_LISTED_NAMES);
@@ -277,8 +279,10 @@ async fn send_action_to_workers(
         match result {
             Ok(response) => {
                 match action {
-                    WorkerAction::Cordon | WorkerAction::Drain { .. } => {
-                        report_replaced_reason(worker, &response.worker)
+                    WorkerAction::Cordon => report_replaced_reason(worker, &response.worker),
+                    WorkerAction::Drain { then, .. } => {
+                        report_replaced_reason(worker, &response.worker);
+                        report_stricter_orders(&response.worker, then);
                     }
                     WorkerAction::Resume if response.removed.is_empty() => {
                         report_unlisted_revocation(worker, &response.worker)
@@ -318,6 +322,23 @@ fn report_replaced_reason(before: &Worker, after: &Worker) {
     }
 }
 
+/// Warns if another order ends the worker's lease before the drain that it has just got, or retires it afterward.
+fn report_stricter_orders(worker: &Worker, then: Then) {
+    let drains = worker.obligations.iter().filter(|order| order.kind() == Kind::Drain);
+    let own_deadline = drains.map(|drain| drain.deadline_ms).next_back().unwrap_or_default();
+    let is_stricter = |order: &&v1::Obligation| match order.kind() {
+        Kind::Drain => (1..own_deadline).contains(&order.deadline_ms),
+        Kind::Retirement => then != Then::Retired,
+        _ => false,
+    };
+
+    for order in worker.obligations.iter().filter(is_stricter) {
+        let warning =
+            format!("warning: {} has a stricter order: {}", short_name(&worker.name), obligations::describe(order));
+        streams::print_note(remuda_daemon::escape::line(&warning));
+    }
+}
+
 /// Finds the workers to apply the action to.
 async fn resolve_target_workers(
     client: &Client,
@@ -339,9 +360,12 @@ async fn resolve_target_workers(
         if targets.is_empty() && skipped.iter().all(|worker| worker.state() == State::Retired) {
             let names = skipped.iter().map(|worker| short_name(&worker.name).to_owned());
             let names = formatting::join_names_with_limit(names, MAX_LISTED_NAMES);
+            let hint = match action {
+                WorkerAction::Retire { .. } => "",
+                _ => " Some actions apply to a retired worker only if you name it.",
+            };
             streams::print_note(format_args!(
-                "warning: nothing was changed, because all selected workers are retired: {names}. Some actions apply \
-                 to a retired worker only if you name it."
+                "warning: nothing was changed, because all selected workers are retired: {names}.{hint}"
             ));
         }
         let workers = targets.into_iter().map(|worker| (worker.name.clone(), worker)).collect();
@@ -395,10 +419,25 @@ pub(super) async fn no_match_error(client: &Client, args: &WorkerOperationArgs) 
     Failure::NotFound(format!("no worker has the label host={host}; {others}"))
 }
 
-async fn wait_until_workers_free(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {
+/// Waits until no selected worker is in use. Fails if one of the `drained` workers is put back into service meanwhile.
+async fn wait_until_workers_free(
+    client: &Client,
+    args: &WorkerOperationArgs,
+    drained: &BTreeSet<&str>,
+) -> Result<Vec<Worker>, Failure> {
     let mut line = StatusLine::default();
     loop {
         let workers = list_selected_workers(client, args).await?;
+        let is_back = |worker: &&Worker| {
+            let is_in_service = matches!(worker.state(), State::Available | State::Ready | State::Busy);
+            is_in_service && worker.cordon.is_none() && drained.contains(worker.name.as_str())
+        };
+        let back = workers.iter().filter(is_back).map(|worker| short_name(&worker.name));
+        let back = formatting::join_names_with_limit(back, MAX_LISTED_NAMES);
+        if !back.is_empty() {
+            return Err(Failure::other(format!("somebody has undone the drain, so these workers take jobs: {back}")));
+        }
+
         // A former holder may still be working even if the worker is Lost, Retired or in Maintenance.
         let is_in_use =
             |worker: &&Worker| matches!(worker.state(), State::Busy | State::Cleaning) || worker.handover.is_some();

@@ -1,10 +1,11 @@
 # Tests that the command line of release 0.5.0, which sends no source, still undoes what it has ordered.
 #: use basics
+#: use previous_release
 #: dev --workers 0
 #: requires find_release 95dcbec2
 #: setup remuda pool create db
 #: setup agent_settings agent 'commands = false' 'on_stop = "finish"' "$(worker db a 'labels.host = "h"')"
-OLD=$(find_release 95dcbec2)
+OLD=$(find_release 95dcbec2)/remuda
 
 ## Maintenance ends with either command after a restart, and with either release
 start_agent agent

@@ -49,17 +49,29 @@ as bob uncordon --host h; when_workers available 1; states
 #> STATE_READY KIND_CORDON
 #> STATE_MAINTENANCE KIND_MAINTENANCE
 #> STATE_AVAILABLE
+quiet as ann uncordon db/a; quiet as ann resume db/b
 
-## a host's drain does not cancel a retirement
-start_agent agent; when_workers available 3; quiet remuda acquire --pool db/a
-as ann retire db/a; as bob drain --host h --then maintenance --no-wait; remuda return &> /dev/null; when_workers maintenance 3
-quiet as bob resume --host h; when_workers available 2; when_workers retired 1
-#> [exit 0]
+## a drain names a stricter order, and fails if somebody undoes it
+start_agent agent; when_workers available 3; quiet remuda acquire --pool db/a --ttl 1m
+as ann drain db/a --deadline 5m --then retired
+remuda worker drain --host h --deadline 1h --actor bob &> drained & drain=$!
+when 'grep retirement drained'; quiet as ann uncordon db/a; wait $drain; echo $?; cat drained
+#> 1
+#> warning: db/a has a stricter order: drain by ann
+#> warning: db/a has a stricter order: retirement by ann
+#> error: somebody has undone the drain, so these workers take jobs: db/a
+quiet remuda return; quiet as bob uncordon --host h
 
 ## a drain waits for a former holder whose agent is gone
 start_agent agent; when_workers available 3; quiet remuda acquire --pool db/a
 kill -KILL "${AGENTS[agent]}"; wait "${AGENTS[agent]}" 2> /dev/null; when_workers lost 2
-remuda worker drain --host h --now &> drained & drain=$!
-when 'grep "waiting for the former holder of db/a" drained'; kill -0 $drain
-quiet remuda worker confirm-stopped db/a; wait $drain
-#> [exit 0]
+remuda worker drain --host h --now &> /dev/null & drain=$!
+when_workers lost 3; timeout 2 remuda worker drain --host h --now 2> /dev/null; echo $?; kill -0 $drain
+#> 124
+quiet remuda worker confirm-stopped db/a; wait $drain; quiet remuda worker uncordon --host h
+
+## a host's drain does not cancel a retirement
+start_agent agent; when_workers available 3; quiet remuda acquire --pool db/a
+as ann retire db/a; as bob drain --host h --then maintenance --no-wait; remuda return &> /dev/null; when_workers maintenance 3
+quiet as bob resume --host h; when_workers available 2; when_workers retired 1; remuda worker list --state retired -o jsonl | jq -r .name
+#> pools/db/workers/a
