@@ -4,18 +4,22 @@
 //! executes another command. The launcher chooses its program and arguments (see `sandbox::Launcher`).
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
 
 use remuda_daemon::log;
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitOptions};
 
 use crate::images::{download, unpack};
 use crate::os::cgroup::Cgroup;
 use crate::os::inherited::reset_priorities_and_limits;
 use crate::os::signals::catch_ignored_signals;
+use crate::os::subreaper;
 use crate::sandbox::{
     EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, HIDDEN, HelperTask, SOURCES_HASH, interpreter, kill_user, root, trial,
 };
@@ -49,7 +53,9 @@ fn run_helper_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
         Some(Ok(HelperTask::Init {})) => sandbox::init_process_main(),
         Some(Ok(HelperTask::Try { spec })) => trial::containment_trial_main(&spec),
         Some(Ok(HelperTask::Sweep { uid })) => kill_user::kill_user_processes_main(uid),
-        Some(Ok(HelperTask::Enter { group, words: count })) => exec_in_cgroup(group, &command_arguments(count)),
+        Some(Ok(HelperTask::Enter { group, subreaper_record, words: count })) => {
+            run_in_boundary(group, subreaper_record, &command_arguments(count))
+        }
         Some(Ok(HelperTask::AtTerminal { words: count })) => {
             with_controlling_terminal(|| exec_command(&command_arguments(count), env))
         }
@@ -106,7 +112,7 @@ fn with_controlling_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
     work()
 }
 
-fn exec_in_cgroup(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
+fn run_in_boundary(group: Option<PathBuf>, subreaper_record: Option<PathBuf>, command: &[OsString]) -> ExitCode {
     // This fails for a process group leader, which does not need a new session.
     let _ = rustix::process::setsid();
     reset_priorities_and_limits();
@@ -121,7 +127,42 @@ fn exec_in_cgroup(group: Option<PathBuf>, command: &[OsString]) -> ExitCode {
     if let Err(error) = runtime.and_then(|runtime| runtime.block_on(async { catch_ignored_signals() })) {
         log::say(&format!("cannot reset ignored signals: {error}"));
     }
-    exec_command(command, None)
+
+    match (subreaper_record, command.split_first()) {
+        (Some(record), Some((program, arguments))) => match run_as_subreaper(&record, program, arguments) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => report_start_failure(&error, program, None),
+        },
+        _ => exec_command(command, None),
+    }
+}
+
+/// Runs a command as a child, and adopts its orphans until none is left. Writes the command's wait status to standard
+/// input, which is a socket to the agent.
+fn run_as_subreaper(record_prefix: &Path, program: &OsStr, arguments: &[OsString]) -> io::Result<()> {
+    // The boundary must survive a signal that is sent to all of the agent's processes.
+    for signal in [Signal::HUP, Signal::INT, Signal::TERM] {
+        signal_hook::flag::register(signal.as_raw(), Arc::default())?;
+    }
+    let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
+    // A hook must run even on a full disk. The agent that started it needs no record.
+    let _record = subreaper::OwnRecord::create(record_prefix);
+
+    // Setting the group ID makes the standard library use `execvp`, which also runs a script that has no `#!` line.
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null()).process_group(0).gid(rustix::process::getegid().as_raw());
+    let main = Pid::from_child(&command.spawn()?);
+
+    loop {
+        match rustix::process::wait(WaitOptions::empty()) {
+            Ok(Some((pid, status))) if pid == main => {
+                // This fails if the agent has died.
+                let _ = rustix::io::write(rustix::stdio::stdin(), &status.as_raw().to_be_bytes());
+            }
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(_) => return Ok(()),
+        }
+    }
 }
 
 fn exec_command(command: &[OsString], env: Env<'_>) -> ExitCode {
@@ -133,9 +174,13 @@ fn exec_command(command: &[OsString], env: Env<'_>) -> ExitCode {
     if let Some(env) = env {
         command.env_clear().envs(env);
     }
-    let error = command.args(arguments).exec();
+    report_start_failure(&command.args(arguments).exec(), program, env)
+}
+
+/// Says why `program` could not be executed, and returns the exit code that a shell would use.
+fn report_start_failure(error: &io::Error, program: &OsStr, env: Env<'_>) -> ExitCode {
     let search_path = env.map_or_else(|| std::env::var_os("PATH"), |env| env.get("PATH").map(OsString::from));
-    match interpreter::explain_missing_interpreter(&error, program, search_path.as_deref(), Path::new(".")) {
+    match interpreter::explain_missing_interpreter(error, program, search_path.as_deref(), Path::new(".")) {
         Some(explanation) => log::say(&format!("{} {explanation}", program.display())),
         None => log::say(&format!("{}: {error}", program.display())),
     }

@@ -1,14 +1,14 @@
 //! The agent's resources on its host: a directory and a cgroup for each worker and lease, with predictable names.
 //!
-//! After a restart, the agent can find everything that a lease left behind by name: its directory, its `TMPDIR`, its
-//! cgroup and its mark. The mark is an environment variable that every process of the lease inherits. It starts with a
-//! random ID that is generated once per state directory, because several agents on one host may use the same worker
-//! names.
+//! After a restart, the agent can find everything that a lease left behind by name: its directory, its `TMPDIR`, and its
+//! cgroup or subreaper. Cgroups are named after a random ID that is generated once per state directory, because several
+//! agents on one host may use the same worker names.
 //!
 //! ```text
 //! <state>/host.json                          the agent's instance ID and the directory of its cgroups
 //! <state>/users.json                         the user IDs of the workers' jobs (see `user_ids`)
 //! <state>/l/, <state>/t/                     short paths to the directories of jobs (see `short_paths`)
+//! <state>/subreapers/                        the boundaries of uncontained jobs and hooks (see `os::subreaper`)
 //! <state>/templates/                         the templates for fresh roots (see `roots`)
 //! <state>/images/                            the layers of container images (see `images`)
 //! <state>/jobs/                              commands and output of ended jobs (see `archive`)
@@ -37,7 +37,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::os::cgroup::Cgroup;
 use crate::os::mounts::Stacks;
-use crate::os::{cgroup, record};
+use crate::os::{cgroup, record, subreaper};
 use crate::sandbox::{JobDefaults, Launcher, WorkerMetadata};
 
 pub(crate) mod archive;
@@ -63,12 +63,16 @@ use share::Enforcement;
 pub use distance::Distance;
 pub(crate) use short_paths::{CACHE_LINK_PREFIX, ShortPaths};
 
-/// The environment variable that identifies the processes of a lease or a cleaning run.
+/// The environment variable that names the lease or cleaning run from which a process has its environment.
 pub const MARK: &str = "REMUDA_LEASE_MARK";
 
 /// The name of the file in a job's working directory in which the job can declare its worker unfit (see
 /// `cleanup::marker`).
 pub(crate) const JOB_OUTCOME_FILE: &CStr = c".remuda-outcome";
+
+/// The subdirectory of the state directory in which subreapers record themselves. It is outside the workers'
+/// directories, which an uncontained job is more likely to delete.
+const SUBREAPER_DIRECTORY: &str = "subreapers";
 
 /// The subdirectories that the agent creates in each worker's directory.
 const WORKER_SUBDIRECTORIES: [&str; 4] = ["leases", "tmp", "aside", "kept"];
@@ -383,6 +387,16 @@ impl WorkerPaths {
     pub(crate) fn group(&self, token: u64) -> Option<Cgroup> {
         let base = self.host.cgroup_parent()?;
         Some(Cgroup::at(base.join(format!("{}-{token}", self.name))))
+    }
+
+    /// Returns the start of the path at which a subreaper of the lease or cleaning run with this token records itself.
+    pub(crate) fn subreaper_record_prefix(&self, token: u64) -> PathBuf {
+        subreaper::record_prefix(&self.host.state.join(SUBREAPER_DIRECTORY), &self.name, token)
+    }
+
+    /// Returns the records of the worker's subreapers that have not finished.
+    pub(crate) fn subreapers(&self) -> io::Result<Vec<subreaper::Record>> {
+        subreaper::list_records(&self.host.state.join(SUBREAPER_DIRECTORY), &self.name)
     }
 
     /// Returns the value of the [`MARK`] environment variable, which identifies the processes of the lease or cleaning

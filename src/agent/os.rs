@@ -18,4 +18,5 @@ pub mod process;
 pub(crate) mod process_exit;
 pub(crate) mod record;
 pub(crate) mod signals;
+pub(crate) mod subreaper;
 pub(crate) mod syscalls;

@@ -11,7 +11,7 @@
 //!                  exit.json   how the job ended
 //!                  stop        the lease has ended, and nothing more may start
 //!                  interrupted the host or the agent shut down while the job was running
-//!                  terminating.json    the processes that are handling the SIGTERM of a stop
+//!                  teardown.json       the processes that have been asked to end, and their deadline
 //!                  over        the supervisor exited with none of its job's processes left
 //!                  *.slot, *.ready   space reserved for later records, in case the job fills the disk
 //!                  *.spare     space reserved for the job's final output
@@ -78,6 +78,7 @@ mod spare;
 mod spec;
 mod spool;
 mod streams;
+mod teardown;
 mod terminal;
 pub(crate) mod usage;
 
@@ -85,6 +86,7 @@ use spec::ExecutionSpec;
 
 pub use changes::Changes;
 pub(crate) use close_lease::{close_lease, is_lease_closed};
+pub(crate) use deadlines::MIN_GRACE_PERIOD;
 pub use deadlines::TimeLimit;
 pub use executions::remove_output;
 pub(crate) use interruption::mark_running_commands_interrupted;
@@ -99,6 +101,7 @@ pub use spool::Chunk;
 #[cfg(test)]
 pub(crate) use streams::read_output;
 pub use streams::{Reader, Stream, close_output, has_read_input, input_has_ended, output_len, write_input};
+pub(crate) use teardown::Teardown;
 pub(crate) use terminal::hang_up_terminal;
 pub use terminal::{TerminalSize, resize_terminal};
 
@@ -159,6 +162,8 @@ pub struct JobSpec {
     pub visit: Option<String>,
     /// How long the command may run, or `None` if only its lease limits it.
     pub time_limit: Option<TimeLimit>,
+    /// The time that the pool gives a job to end after a signal.
+    pub stop_grace: Duration,
 }
 
 /// The environment variable that identifies the processes started by a visitor, which is an account that may access a
@@ -254,13 +259,14 @@ pub(crate) struct SupervisorRecord {
     pub(crate) init: Option<Id>,
     /// The job's main process, once it has started.
     pub(crate) main: Option<Id>,
-    /// The process that started the supervisor and would adopt its orphans.
-    #[serde(default)]
-    pub(crate) parent: Option<Id>,
     /// The time at which the supervisor took responsibility for the job, in milliseconds since the Unix epoch.
     pub(crate) since_unix_ms: u64,
     /// Whether the job has its own cgroup.
     pub(crate) grouped: bool,
+    /// Whether the supervisor has recorded itself as the job's only boundary (see `os::subreaper`). Supervisors from
+    /// older releases do not.
+    #[serde(default)]
+    pub(crate) has_subreaper_record: bool,
     /// The job's user, if that is not the agent's user.
     #[serde(default)]
     pub(crate) uid: Option<u32>,

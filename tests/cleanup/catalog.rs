@@ -5,7 +5,7 @@ pub(crate) mod checks;
 mod files;
 mod ipc;
 mod mounts;
-mod processes;
+pub(crate) mod processes;
 mod roots;
 
 use crate::kind::Kind;

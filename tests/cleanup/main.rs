@@ -7,6 +7,7 @@
 //!   cluster.rs    three replicas, and agents as root and as a user, with and without containment, and with fresh roots
 //!   isolation.rs  the namespaces in which the tests run
 //!   trial.rs      snapshot ─> job ─> leftovers are observed ─> return ─> snapshot
+//!   bystanders.rs runs other processes next to dirty jobs, and checks that they get no signal
 //!   observer.rs   takes the snapshots of the host, without using the agent's code
 //! ```
 //!
@@ -19,8 +20,10 @@
 //!   make test-cleanup                 every kind, on every agent
 //!   make test-cleanup KIND=symlink    only the kinds whose name contains "symlink"
 //!   make test-cleanup AGENT=fresh     only on that agent
+//!   make test-cleanup SEED=200        other bystanders
 //! ```
 
+mod bystanders;
 mod catalog;
 mod cluster;
 mod isolation;
@@ -76,6 +79,20 @@ fn every_dirty_job_has_the_expected_result_on_every_agent() {
             limits::MIN_CLEANED
         );
         Ok(())
+    });
+}
+
+#[test]
+fn bystanders_of_a_few_jobs_get_no_signal() {
+    isolation::run_isolated("bystanders_of_a_few_jobs_get_no_signal", || bystanders::run(0..20));
+}
+
+#[test]
+#[ignore = "takes a minute; `make test-cleanup`"]
+fn bystanders_of_200_jobs_get_no_signal() {
+    isolation::run_isolated("bystanders_of_200_jobs_get_no_signal", || {
+        let first = std::env::var("SEED").map_or(Ok(0), |seed| seed.parse())?;
+        bystanders::run(first..first + 200)
     });
 }
 

@@ -147,7 +147,7 @@ pub(crate) async fn trial(cluster: &mut TestCluster, setup: AgentSetup, kind: &K
 
 /// Leases the setup's worker, runs `script` on it and waits until the job reports its status. Returns the lease key and
 /// that status.
-async fn run_job(cluster: &TestCluster, setup: AgentSetup, script: &str) -> Result<(LeaseKey, String)> {
+pub(crate) async fn run_job(cluster: &TestCluster, setup: AgentSetup, script: &str) -> Result<(LeaseKey, String)> {
     let status_file = cluster::status_dir().join("word");
     for entry in std::fs::read_dir(cluster::status_dir())? {
         std::fs::remove_file(entry?.path())?;
@@ -210,7 +210,7 @@ async fn wait_for_leftovers(cluster: &TestCluster, kind: &Kind, before: &Snapsho
 }
 
 /// Returns the worker and waits for the return to finish.
-async fn return_worker(cluster: &TestCluster, key: &LeaseKey) -> Result<v1::Return> {
+pub(crate) async fn return_worker(cluster: &TestCluster, key: &LeaseKey) -> Result<v1::Return> {
     let name = cluster.client.begin_return(key, v1::JobOutcome::Success).await.context("return")?;
     Ok(cluster.client.wait_return(&name, 2 * limits::TIMEOUT).await?)
 }
@@ -288,7 +288,7 @@ async fn repair(cluster: &TestCluster, setup: AgentSetup, kind: &Kind, worker: &
 }
 
 /// Formats the step and probe results of a return's receipt for an error message.
-fn evidence(returned: &v1::Return) -> String {
+pub(crate) fn evidence(returned: &v1::Return) -> String {
     let receipt = returned.receipt.clone().unwrap_or_default();
     let steps = receipt.steps.iter().map(|step| format!("{} {}: {}", step.name, step.left, step.evidence));
     let probes = receipt.probes.iter().map(|probe| format!("{}: {}", probe.name, probe.detail));

@@ -1,17 +1,12 @@
-//! Closes the listening sockets of a worker's user by killing the processes that hold them.
+//! Verifies that a worker's jobs have left no listening socket.
 //!
-//! A socket closes when the last process that holds it exits, and earlier steps have already ended the worker's
-//! processes. If a socket was passed to another user's process, the socket and the process are reported but left alone.
-//! Socket files are removed with their directories.
-//!
-//! # Invariants
-//!
-//! * Only processes of the worker's own user are killed.
+//! A socket closes when the last process that holds it exits. If a socket was passed to a process outside the job, the
+//! socket and the process are reported but left alone. Socket files are removed with their directories.
 
 use std::time::Instant;
 
 use crate::os::process;
-use crate::processes::{Backoff, ProcessSearchScope, StepControl, StepError, StepTally, kill};
+use crate::processes::{Backoff, ProcessSearchScope, StepControl, StepError, StepTally, kill_remaining_processes};
 use crate::residue::listeners;
 
 mod limits {
@@ -21,8 +16,8 @@ mod limits {
     pub(super) const SOCKET_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 }
 
-/// Closes the listening sockets of the user `uid` by killing that user's processes that hold them. Sockets that remain
-/// open are counted in `tally`.
+/// Closes the listening sockets of the user `uid` by killing that user's processes. Sockets that remain open are
+/// counted in `tally`.
 pub(super) fn close_listening_sockets(
     uid: u32,
     scope: &ProcessSearchScope,
@@ -43,14 +38,9 @@ pub(super) fn close_listening_sockets(
             return Ok(());
         }
 
-        let holders = listeners::socket_holders(&found.iter().map(|listener| listener.inode).collect())?;
-        for holder in holders.values().flatten() {
-            if process::has_user(holder.id.pid, uid)? {
-                kill(scope, holder, "user", &mut tally.evidence)?;
-            }
-        }
-
+        kill_remaining_processes(scope, None, control, &mut StepTally::default())?;
         if !should_retry()? {
+            let holders = listeners::socket_holders(&found.iter().map(|listener| listener.inode).collect())?;
             for listener in &found {
                 let held = holders.get(&listener.inode).into_iter().flatten();
                 let names: Vec<String> = held.map(process::Process::shown).collect();
@@ -65,24 +55,12 @@ pub(super) fn close_listening_sockets(
 /// a leftover in `tally`.
 ///
 /// This is used when jobs run as the agent's user, so that a socket's owner does not identify the worker.
-pub(super) fn verify_no_processes(
-    scope: &ProcessSearchScope,
-    control: &StepControl,
-    tally: &mut StepTally,
-) -> Result<(), StepError> {
-    let mut backoff = Backoff::new();
-    loop {
-        control.check()?;
-        let found = scope.scan_by_all_methods()?;
-        tally.left = found.processes.len() as u64;
-        if tally.left > 0 || found.sure {
-            for (process, _) in found.processes {
-                tally.evidence.note("may-hold-sockets", process.shown());
-            }
-            return Ok(());
-        }
-        backoff.wait(control)?;
+pub(super) fn verify_no_processes(scope: &ProcessSearchScope, tally: &mut StepTally) -> Result<(), StepError> {
+    for process in scope.scan(None)?.processes {
+        tally.left += 1;
+        tally.evidence.note("may-hold-sockets", process.shown());
     }
+    Ok(())
 }
 
 /// Returns a callback that decides whether to scan again for leftovers that may disappear by themselves, such as

@@ -40,6 +40,8 @@ struct BlockingStep {
     wait: files::DeletionWait,
     /// The maximum total size of the caches that the worker keeps.
     cache_bytes: u64,
+    /// Whether the plan removes a job's files without a `strays` step, so that `stop` must check the job's boundary.
+    replaces_strays_step: bool,
     control: StepControl,
 }
 
@@ -208,6 +210,7 @@ impl BlockingStep {
             () => files::DeletionWait::Briefly,
         };
         let snapshot_scope = snapshot_scope.for_step_kind(kind);
+        let has_step = |kind: Kind| plan.steps.iter().any(|step| step.kind() == kind);
         Self {
             target: target.clone(),
             kind,
@@ -216,6 +219,7 @@ impl BlockingStep {
             snapshot_scope,
             wait,
             cache_bytes: plan.cache_bytes,
+            replaces_strays_step: !has_step(Kind::Strays) && (has_step(Kind::Files) || has_step(Kind::Reset)),
             control: control.clone(),
         }
     }
@@ -256,20 +260,18 @@ impl BlockingStep {
                 failpoint::hit("agent.clean.before_stop");
                 processes::stop(&scope, self.grace, &self.control, tally)?;
                 failpoint::hit("agent.clean.after_stop");
+                if self.replaces_strays_step {
+                    self.check_boundaries(&scope, tally)?;
+                }
             }
             Kind::Strays => {
                 failpoint::hit("agent.clean.before_strays");
-                let previous_scan = scope.last_complete_scan();
-                let killed = processes::kill_stray_processes(&scope, &self.control, tally);
-                if tally.evidence.has(processes::BYSTANDER_KEYWORD) {
-                    caches::discard_caches_in_use(roots, run, tally)?;
-                }
-                killed?;
+                self.check_boundaries(&scope, tally)?;
 
                 // A later step reports directories that cannot be resolved.
                 let configured: Vec<_> = self.folders.iter().map(|name| roots.extra_directory(name)).collect();
                 let directories = directories::resolve_real_paths(&configured, roots).unwrap_or_default();
-                processes::report_outside_processes(roots, &directories, previous_scan, &mut tally.evidence)?;
+                processes::report_outside_processes(roots, &directories, &mut tally.evidence)?;
                 failpoint::hit("agent.clean.after_strays");
             }
             Kind::Mounts => {
@@ -328,7 +330,7 @@ impl BlockingStep {
                     }
                     (Some(uid), _) => sockets::close_listening_sockets(uid, &scope, &self.control, tally)?,
                     (None, _) if roots.host().capabilities().subreaper => {
-                        sockets::verify_no_processes(&scope, &self.control, tally)?;
+                        sockets::verify_no_processes(&scope, tally)?;
                     }
                     (None, _) => self.count_baseline_differences(tally)?,
                 }
@@ -347,6 +349,16 @@ impl BlockingStep {
                 files::remove_temporary_files(roots, run, &[], &Stacks::new(), &self.control, self.wait, tally)?;
             }
             Kind::Hook | Kind::Root | Kind::RootV2 | Kind::Unspecified => unreachable!("not blocking steps"),
+        }
+        Ok(())
+    }
+
+    /// Verifies that the jobs' boundaries are empty and were not lost. Discards the caches if an outside process may
+    /// reach them.
+    fn check_boundaries(&self, scope: &ProcessSearchScope, tally: &mut StepTally) -> Result<(), StepError> {
+        processes::kill_remaining_processes(scope, None, &self.control, tally)?;
+        if processes::report_bystanders(scope, &mut tally.evidence)? {
+            caches::discard_caches_in_use(&scope.roots, self.target.run, tally)?;
         }
         Ok(())
     }

@@ -119,11 +119,9 @@ pub(crate) async fn clean_with_directories_for_test(
 /// Kills all processes and removes all mounts of a worker, whichever lease they belong to.
 pub(crate) fn kill_and_unmount_for_test(roots: &WorkerPaths) {
     let scope = crate::processes::ProcessSearchScope { roots: roots.clone(), tokens: 0..=u64::MAX };
-    // Allow plenty of time. While other tests keep forking, many scans may be needed to get a conclusive one.
     let control = StepControl::new(crate::host::fixtures::TEST_TIMEOUT, &CancellationToken::new());
     let mut tally = crate::processes::StepTally::default();
     let ended = crate::processes::stop(&scope, Duration::ZERO, &control, &mut tally)
-        .and_then(|()| crate::processes::kill_stray_processes(&scope, &control, &mut tally))
         .and_then(|()| unmount::unmount_covering_mounts(roots, &control, &mut tally))
         .and_then(|()| unmount::unmount_leftovers(roots, &[], &Default::default(), &control, &mut tally));
     assert!(std::thread::panicking() || ended.is_ok(), "{ended:?}");

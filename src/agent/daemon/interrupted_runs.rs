@@ -34,7 +34,8 @@ pub(super) async fn kill_surviving_hooks(
         let worker = format!("pools/{}/workers/{name}", record.pool);
         let roots = host.internal_worker_paths(&worker);
         let roots = roots.with_context(|| format!("cannot search for the surviving hooks of {worker}"))?;
-        let tally = kill_pool_commands(ProcessSearchScope { roots, tokens: facts.finished + 1..=facts.seen }).await;
+        let scope = ProcessSearchScope { roots, tokens: facts.finished + 1..=facts.seen };
+        let tally = kill_pool_commands(scope, None).await;
         if tally.removed > 0 {
             tracing::warn!(worker, processes = tally.removed, "killed the processes of an interrupted cleaning");
         }

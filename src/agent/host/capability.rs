@@ -177,20 +177,18 @@ impl Capabilities {
 
 fn fallback_description(name: &str) -> Option<&'static str> {
     match name {
-        "cgroup" => Some("a job's processes are found by process tree, start time and environment"),
+        "cgroup" => Some("a job's processes are bounded by its namespaces, its user or its supervisor"),
         "cgroup-kill" => Some("processes are killed one by one until none is left"),
         "ipc" | "shm" => {
             Some("leftovers of this kind have no known owner, so they are only reported and keep the worker out of use")
         }
         "keyrings" => Some("jobs can leave keys in the kernel and read those of earlier jobs; nothing removes them"),
         "namespaces" => Some("leftovers outside a job's directories are identified by the user that owns them"),
-        "own-uid" => {
-            Some("jobs run as the agent's user; their processes are found by cgroup, process tree and environment")
-        }
+        "own-uid" => Some("jobs run as the agent's user, and have the same access"),
         "openat2" => Some("paths are opened one directory at a time, without following symlinks"),
         "pidfd" => Some("a process's start time is compared before each signal"),
         "root" => Some("only processes and files of the agent's user can be cleaned up"),
-        "subreaper" => Some("orphaned processes are found by their environment"),
+        "subreaper" => Some("orphaned processes outside a cgroup or namespace are reported but not killed"),
         _ => None,
     }
 }

@@ -1,9 +1,7 @@
-//! Adopts and reaps the processes that a job leaves behind when its supervisor is killed.
+//! Reaps the orphans that the agent adopts, such as those of a killed supervisor.
 //!
-//! A supervisor is the subreaper for its job. If it is killed, its children pass to the next subreaper up, which is the
-//! agent that started it. When a job has no cgroup, user or namespaces of its own, this is the only way to find a
-//! process that has changed its environment, directory and parent. An agent that has restarted since then does not get
-//! the orphans, and `processes` reports that some may remain.
+//! A container may have no process 1 that reaps, or the agent may be that process. Zombies would then accumulate, and
+//! count against the process limit of a worker's user.
 //!
 //! Any child that the agent did not start is an orphan. Each child that it does start is therefore recorded under a
 //! lock, before a process list can be compared with the record.
@@ -23,7 +21,7 @@ use rustix::process::{WaitId, WaitIdOptions, WaitOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::os::process;
-use crate::os::process::{Id, Process};
+use crate::os::process::Id;
 
 /// The children that this process started, or `None` if it does not adopt orphans. This is global because parenthood is
 /// per process.
@@ -40,7 +38,7 @@ pub fn adopt() {
     let mut started = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
     match rustix::process::set_child_subreaper(Some(rustix::process::getpid())) {
         Ok(()) => *started = Some(HashSet::new()),
-        Err(error) => tracing::warn!(%error, "cannot adopt jobs' orphaned processes: some may not be found"),
+        Err(error) => tracing::warn!(%error, "cannot adopt jobs' orphaned processes: some may remain as zombies"),
     }
 }
 
@@ -59,29 +57,23 @@ pub(crate) fn spawn_tracked_child<T>(
     Ok(child)
 }
 
-/// Returns the processes in `all` that this process has adopted, or `None` if it does not adopt orphans.
-pub(crate) fn adopted_orphans(all: &[Process]) -> Option<Vec<Process>> {
-    // Once we hold the lock, every child in `all` that we started has been recorded.
-    let started = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
-    let started = started.as_ref()?;
-    let own = rustix::process::getpid().as_raw_nonzero().get();
-    let is_orphan = |process: &&Process| process.parent == own && !started.contains(&process.id);
-    Some(all.iter().filter(is_orphan).cloned().collect())
-}
-
 /// Reaps orphans that have exited, and forgets children that no longer exist.
 pub(crate) fn reap_exited_orphans() -> io::Result<()> {
     // Usually the exited children are our own and their tasks have already reaped them, so no scan is needed.
     let all = if has_unreaped_child() { process::all()?.processes } else { Vec::new() };
-    for orphan in adopted_orphans(&all).unwrap_or_default().iter().filter(|orphan| !orphan.is_alive()) {
+    let own = rustix::process::getpid().as_raw_nonzero().get();
+
+    // Once we hold the lock, every child in `all` that we started has been recorded.
+    let mut started = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(started) = started.as_mut() else { return Ok(()) };
+    for orphan in all.iter().filter(|it| it.parent == own && !it.is_alive() && !started.contains(&it.id)) {
         if let Some(pid) = rustix::process::Pid::from_raw(orphan.id.pid) {
             // The orphan may have been reaped already.
             let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
         }
     }
-    if let Some(started) = SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
-        started.retain(|id| matches!(process::read(id.pid), Ok(Some(process)) if process.id == *id));
-    }
+
+    started.retain(|id| matches!(process::read(id.pid), Ok(Some(process)) if process.id == *id));
     Ok(())
 }
 
@@ -93,7 +85,7 @@ fn has_unreaped_child() -> bool {
 
 /// Reaps orphans as they exit, until the future is dropped.
 pub(crate) async fn reap_continuously() -> io::Result<()> {
-    if adopted_orphans(&[]).is_none() {
+    if SPAWNED_CHILDREN.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
         return std::future::pending().await;
     }
     let mut ended = signal(SignalKind::child())?;

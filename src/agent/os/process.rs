@@ -8,7 +8,7 @@
 //! * Kernel threads (identified by flag, not by name), this process and its ancestors are never signaled.
 //! * A process that cannot be read for lack of permission is counted, never silently assumed to be unrelated.
 //!
-//! `processes::search` decides which processes are a job's leftovers.
+//! `processes::boundary` decides which processes are a job's leftovers.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -17,7 +17,6 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::{fs, io};
 
-use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::process::{PidfdFlags, Signal};
 use serde::{Deserialize, Serialize};
 
@@ -201,37 +200,13 @@ pub fn descendants(all: &[Process], roots: &[Id]) -> HashSet<Id> {
     found
 }
 
-/// The environment that a process was started with.
-#[derive(Debug, Default)]
-pub(crate) struct Environment(Vec<u8>);
-
-impl Environment {
-    /// Reads a process's initial environment, which is empty if the process no longer exists.
-    pub(crate) fn of(pid: Pid) -> io::Result<Self> {
-        match kernel::read_up_to(format!("/proc/{pid}/environ"), limits::MAX_ENVIRONMENT_BYTES) {
-            Ok(environment) => Ok(Self(environment)),
-            // A process that exits while we read it is no longer a leftover.
-            Err(error) if is_process_gone_error(&error) => Ok(Self::default()),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Returns the rest of the first `NAME=value` entry that starts with `prefix`.
-    pub(crate) fn entry(&self, prefix: &[u8]) -> Option<&[u8]> {
-        self.0.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(prefix))
-    }
-}
-
 /// Finds the first entry that starts with `prefix` in a process's initial environment, and returns the rest of it.
 pub fn environment_entry(pid: Pid, prefix: &[u8]) -> io::Result<Option<Vec<u8>>> {
-    Ok(Environment::of(pid)?.entry(prefix).map(<[u8]>::to_vec))
-}
-
-/// Returns a process's effective user ID, taken from the owner of its directory in /proc, or `None` if it no longer
-/// exists. This is much cheaper than [`users`].
-pub(crate) fn effective_user(pid: Pid) -> Option<u32> {
-    let found = rustix::fs::statx(CWD, format!("/proc/{pid}"), AtFlags::empty(), StatxFlags::UID);
-    found.ok().map(|found| found.stx_uid)
+    match kernel::read_up_to(format!("/proc/{pid}/environ"), limits::MAX_ENVIRONMENT_BYTES) {
+        Ok(all) => Ok(all.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(prefix)).map(<[u8]>::to_vec)),
+        Err(error) if is_process_gone_error(&error) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns a process's real, effective, saved and filesystem user IDs. The list is empty if the process no longer
@@ -281,6 +256,11 @@ pub fn ties(pid: Pid, directories: &[PathBuf]) -> io::Result<Option<&'static str
 /// Returns `true` if a process catches, ignores or blocks `signal`, and can therefore keep running after it.
 pub(crate) fn survives_signal(pid: Pid, signal: Signal) -> bool {
     is_in_signal_mask(pid, signal, &["SigCgt:", "SigIgn:", "SigBlk:"])
+}
+
+/// Returns `true` if a process ignores `signal`.
+pub(crate) fn ignores_signal(pid: Pid, signal: Signal) -> bool {
+    is_in_signal_mask(pid, signal, &["SigIgn:"])
 }
 
 /// Returns `true` if `signal` is in one of these masks of /proc/pid/status.
@@ -397,7 +377,7 @@ pub(crate) fn kill_process_tree(root: Id) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills whichever process has this pid. Use this only for a pid just read from a cgroup that is being emptied.
+/// Kills whichever process has this pid. Use this only for a pid just read from a boundary that is being emptied.
 pub(crate) fn kill_pid(pid: Pid) {
     if let Some(pid) = rustix::process::Pid::from_raw(pid) {
         let _ = rustix::process::kill_process(pid, Signal::KILL);

@@ -1,8 +1,9 @@
 //! Runs one of a pool's hooks or probes, and kills everything that it leaves behind.
 //!
-//! The command runs in its own session, with the cgroup and environment mark of its cleaning run. Once it exits, times
-//! out or is cancelled, every process in that cgroup or with that mark is killed before the result is returned. A hook
-//! therefore cannot leave a daemon, and hung probes do not accumulate.
+//! The command's boundary is the cgroup of its cleaning run. On a host without cgroups it is a helper process that stays
+//! as a subreaper, and reports the command's exit status through its standard input. Once the command exits, times out
+//! or is cancelled, everything inside the boundary is killed before the result is returned. A hook therefore cannot
+//! leave a daemon, and hung probes do not accumulate.
 //!
 //! # Invariants
 //!
@@ -11,19 +12,24 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use tokio::io::AsyncReadExt as _;
+use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 
-use super::control::{StepControl, StepError};
+use super::boundary::ProcessSearchScope;
+use super::control::StepControl;
 use super::evidence::StepTally;
 use super::output::{OutputExcerpt, last_lines_of_both};
-use super::search::ProcessSearchScope;
-use super::strays;
+use super::stop::kill_remaining_processes;
 use super::target::Target;
 use crate::host::MARK;
-use crate::os::orphans;
+use crate::os::process::Id;
+use crate::os::{orphans, process};
 
 mod limits {
     use std::time::Duration;
@@ -68,31 +74,47 @@ pub(crate) async fn run_pool_command(
         group.create()?;
     }
     let group = group.map(|group| group.path().to_path_buf());
-    let mut process = tokio::process::Command::from(target.roots.host().launcher().command_in_cgroup(group, command)?);
-    process.env(MARK, target.roots.mark(target.run)).envs(env).current_dir("/");
+    let has_cgroup = group.is_some();
+    let subreaper_record = (!has_cgroup).then(|| target.roots.subreaper_record_prefix(target.run));
+    let scope = ProcessSearchScope { roots: target.roots.clone(), tokens: target.run..=target.run };
+
+    let (mut status_channel, theirs) = UnixStream::pair()?;
+    let helper = target.roots.host().launcher().command_in_boundary(group, subreaper_record, command)?;
+    let mut helper = tokio::process::Command::from(helper);
+    helper.env(MARK, target.roots.mark(target.run)).envs(env).current_dir("/");
     #[cfg(debug_assertions)]
-    process.env_remove("REMUDA_FAILPOINTS");
-    process.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    process.kill_on_drop(true);
-    let mut child = match orphans::spawn_tracked_child(|| process.spawn(), |child| child.id()) {
+    helper.env_remove("REMUDA_FAILPOINTS");
+    let stdin = Some(OwnedFd::from(theirs.into_std()?)).filter(|_| !has_cgroup).map_or_else(Stdio::null, Stdio::from);
+    helper.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(has_cgroup);
+
+    let mut child = match orphans::spawn_tracked_child(move || helper.spawn(), |child| child.id()) {
         Ok(child) => child,
         Err(error) => {
-            kill_leftovers(target).await;
+            kill_pool_commands(scope, None).await;
             return Err(error);
         }
     };
+    let subreaper = child.id().filter(|_| !has_cgroup).and_then(|pid| process::read(pid.cast_signed()).ok()?);
     let out = tokio::spawn(OutputExcerpt::read(child.stdout.take()));
     let err = tokio::spawn(OutputExcerpt::read(child.stderr.take()));
 
+    let exit = async {
+        match status_channel.read_i32().await {
+            Ok(status) => Ok(ExitStatus::from_raw(status)),
+            // The helper has become the command, or could not start it.
+            Err(_) => child.wait().await,
+        }
+    };
     let status = tokio::select! {
-        status = child.wait() => status.map(Some),
+        status = exit => status.map(Some),
         () = tokio::time::sleep(timeout) => Ok(None),
         () = cancel.cancelled() => Ok(None),
     };
-    let tally = kill_leftovers(target).await;
+
+    let tally = kill_pool_commands(scope, subreaper.map(|subreaper| subreaper.id)).await;
     let status = status?;
-    if status.is_none() {
-        // The sweep may have missed the child if it had not yet joined its cgroup or called exec.
+    if status.is_none() && has_cgroup {
+        // The child may not have joined its cgroup yet.
         let _ = child.start_kill();
         child.wait().await?;
     }
@@ -124,20 +146,14 @@ pub(crate) async fn run_pool_command(
     })
 }
 
-/// Kills every process that a hook or probe left behind, found by the cleaning run's cgroup or its marker environment
-/// variable, and then removes the cgroup.
-async fn kill_leftovers(target: &Target) -> StepTally {
-    kill_pool_commands(ProcessSearchScope { roots: target.roots.clone(), tokens: target.run..=target.run }).await
-}
-
-/// Kills the hooks and probes of the cleaning runs in `scope`, with everything that they have started.
-pub(crate) async fn kill_pool_commands(scope: ProcessSearchScope) -> StepTally {
+/// Kills the hooks and probes of the cleaning runs in `scope`, with everything that they have started. `subreaper` is
+/// the helper process of one that the caller has started.
+pub(crate) async fn kill_pool_commands(scope: ProcessSearchScope, subreaper: Option<Id>) -> StepTally {
     let swept = super::spawn_blocking_in_span(move || {
         // Use a separate token, because whoever cancels the run is waiting for exactly this cleanup.
         let control = StepControl::new(limits::KILL_TIMEOUT, &CancellationToken::new());
         let mut tally = StepTally::default();
-        let ended = strays::kill_stray_processes(&scope, &control, &mut tally).and_then(|()| remove_cgroups(&scope));
-        if let Err(error) = ended {
+        if let Err(error) = kill_remaining_processes(&scope, subreaper, &control, &mut tally) {
             tracing::warn!(
                 worker = scope.roots.worker(),
                 %error,
@@ -148,13 +164,6 @@ pub(crate) async fn kill_pool_commands(scope: ProcessSearchScope) -> StepTally {
         tally
     });
     swept.await.unwrap_or_else(|_| StepTally { left: 1, ..StepTally::default() })
-}
-
-fn remove_cgroups(scope: &ProcessSearchScope) -> Result<(), StepError> {
-    for group in scope.groups()? {
-        group.remove()?;
-    }
-    Ok(())
 }
 
 async fn finish_reading_output(reading: tokio::task::JoinHandle<OutputExcerpt>) -> OutputExcerpt {

@@ -51,11 +51,6 @@ impl StepEvidence {
         }
     }
 
-    /// Returns `true` if the kind of observation that `keyword` names has occurred.
-    pub(crate) fn has(&self, keyword: &str) -> bool {
-        self.observations.contains_key(keyword)
-    }
-
     /// Sets the summary sentence, replacing any previous one.
     pub(crate) fn set_summary(&mut self, sentence: String) {
         self.sentence = sentence;

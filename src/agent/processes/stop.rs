@@ -1,24 +1,22 @@
-//! Stops the processes of leases: SIGTERM, a grace period, SIGKILL, and a check that none is left.
+//! Stops the processes of leases: SIGTERM, a grace period, SIGKILL, and the kernel's proof that none is left.
 //!
 //! Every lease in the scope is first closed, so that nothing new starts. SIGTERM (and SIGCONT, for stopped processes)
 //! goes to the job's processes but not to the supervisor, which must record how the job ended. Commands at a terminal
-//! get SIGHUP first. Whatever remains after the grace period is killed, by cgroup or by user where possible. The
+//! get SIGHUP first. Whatever remains after the grace period is killed through its boundary (see `boundary`). The
 //! supervisor should then exit by itself, and is killed if it does not. Other processes in a fresh root are killed with
 //! its cgroup once the job has ended.
 //!
 //! ```text
-//! forbid ──> HUP ──> TERM, CONT ──grace──> KILL ──> supervisors ──> cgroups removed ──> observed: none
+//! close ──> HUP ──> TERM, CONT ──grace──> KILL ──> supervisors exit ──> cgroups removed, user unused
 //! ```
 //!
 //! # Invariants
 //!
 //! * Once a process that handles SIGTERM has received it, no further process does, because new ones may be part of the
-//!   job's teardown. This also holds if the stop is interrupted and started again.
+//!   job's teardown.
+//! * A teardown that is already in progress gets no further signal, and only the rest of its grace period.
 //! * SIGKILL is sent before the step times out, even if that shortens the grace period.
-//! * A scope only counts as stopped once two scans after the last signal have found no live process. If the jobs had a
-//!   dedicated user, the second scan is replaced by the kernel's confirmation that no process has that user.
-//!
-//! Processes that left both the cgroup and the process tree are handled in `strays`.
+//! * A subreaper that is a job's only boundary is never killed while it has a live child.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -28,19 +26,19 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
+use super::boundary::{ProcessScan, ProcessSearchScope};
 use super::control::{Backoff, StepControl, StepError};
-use super::evidence::{StepEvidence, StepTally};
-use super::search::{ProcessScan, ProcessSearchScope};
+use super::evidence::StepTally;
 use crate::host::LeasePaths;
 use crate::os::cgroup::Cgroup;
-use crate::os::process::{Id, Process};
-use crate::os::{process, record};
+use crate::os::process::Id;
+use crate::os::{process, subreaper};
 use crate::sandbox::kill_user;
 use crate::sandbox::root::{ROOT_DIRECTORY, RootCreationResult, hold_network_interface};
-use crate::supervisor::finished;
+use crate::supervisor::{MIN_GRACE_PERIOD, Teardown};
 use crate::{failpoint, supervisor};
 
-pub(super) mod limits {
+mod limits {
     use std::time::Duration;
 
     /// The time allowed for a supervisor process to record a job's exit once its processes are gone, which takes one
@@ -57,13 +55,7 @@ pub(super) mod limits {
     pub(super) const KILL_RESERVE: Duration = Duration::from_secs(2);
     /// The longest extra pause between two scans, which keeps a grace period of minutes from using a whole CPU.
     pub(super) const MAX_GRACE_PAUSE: Duration = Duration::from_millis(200);
-    /// The number of consecutive empty scans needed before a job counts as stopped. A single scan may miss a process
-    /// that is forking.
-    pub(in super::super) const REQUIRED_EMPTY_SCANS: u32 = 2;
 }
-
-/// The file in a lease's directory that lists the processes that have received SIGTERM and handle it.
-const TERMINATING_FILE: &str = "terminating.json";
 
 /// Returns how long to wait between SIGTERM and SIGKILL. This is `grace`, shortened if too little of `time_left` would
 /// remain for SIGKILL. Pools of earlier releases can have timeouts that are shorter than their grace period.
@@ -83,17 +75,37 @@ pub(crate) fn stop(
     let mut termination = JobTermination::new(scope, control, tally);
     termination.close_leases()?;
     let _held = termination.hold_fresh_root_resources()?;
-    // Usually the job has exited before its lease ends, and there is nothing to signal.
-    let mut process_scan = termination.scan()?;
-    if !process_scan.proves_no_processes_left() {
-        termination.thaw_cgroups_and_hang_up_terminals()?;
-        let left = termination.terminate_gracefully(process_scan, grace_within(grace, control.time_left()))?;
-        failpoint::hit("agent.stop.after_term");
-        let left = termination.kill(left)?;
-        failpoint::hit("agent.stop.after_kill");
-        process_scan = termination.wait_for_supervisors(left)?;
+    let left = termination.terminate(grace, || false)?;
+    if left.is_empty() {
+        return termination.kill(left);
     }
-    termination.verify_stopped(process_scan)
+
+    failpoint::hit("agent.stop.after_term");
+    termination.kill(left)?;
+    failpoint::hit("agent.stop.after_kill");
+    Ok(())
+}
+
+/// Kills all processes of the leases and cleaning runs in `scope`, without a grace period. A lost boundary counts as a
+/// leftover in `tally`. `hook` is the subreaper of a hook that the caller has started, if any.
+pub(crate) fn kill_remaining_processes(
+    scope: &ProcessSearchScope,
+    hook: Option<Id>,
+    control: &StepControl,
+    tally: &mut StepTally,
+) -> Result<(), StepError> {
+    let removed_earlier = tally.removed;
+    let mut termination = JobTermination { hook, ..JobTermination::new(scope, control, tally) };
+    let process_scan = termination.scan()?;
+    termination.kill(process_scan)?;
+    tally.removed += removed_earlier;
+
+    for (supervisor, token) in scope.report_lost_boundaries()? {
+        tally.left += 1;
+        tally.evidence.set_summary("a supervisor was killed: end its processes and resume the worker".to_owned());
+        tally.evidence.note("killed-supervisor-left-unknown-processes", format!("{} of lease {token}", supervisor.pid));
+    }
+    Ok(())
 }
 
 /// Stops one lease's processes without cleaning up after them. Returns `true` if none was observed to be left.
@@ -125,27 +137,16 @@ pub(crate) fn end_job_processes(
 ) -> Result<(), StepError> {
     let scope = search_scope_for_lease(lease)?;
     let mut termination = JobTermination::new(&scope, control, tally);
-    let kill_at = Instant::now() + grace;
+    let mut process_scan = termination.terminate(grace, &has_next_command)?;
+
     let mut backoff = Backoff::new();
-    let mut has_woken_job = false;
-
-    loop {
-        let process_scan = termination.scan()?;
-        if (process_scan.sure && process_scan.processes.is_empty()) || has_next_command() {
-            return Ok(());
-        }
-
-        if !std::mem::replace(&mut has_woken_job, true) {
-            termination.thaw_cgroups_and_hang_up_terminals()?;
-        }
-        if Instant::now() < kill_at {
-            termination.terminate_each(&process_scan)?;
-        } else {
-            // Killing the job's cgroup would take a fresh root down with it.
-            termination.kill_each(&process_scan)?;
-        }
-        termination.wait_for_processes(&process_scan, &mut backoff)?;
+    while !process_scan.processes.is_empty() && !has_next_command() {
+        // Killing the job's cgroup would take a fresh root down with it.
+        termination.kill_each(&process_scan)?;
+        termination.wait_for_exits(&process_scan, &mut backoff)?;
+        process_scan = termination.scan()?;
     }
+    Ok(())
 }
 
 /// Returns the search scope for one lease's processes, including those of the fresh root file system that was prepared
@@ -176,14 +177,16 @@ struct JobTermination<'a> {
     scope: &'a ProcessSearchScope,
     control: &'a StepControl,
     tally: &'a mut StepTally,
-    /// The processes that have been sent SIGTERM.
+    /// The subreaper of a hook, which may not have recorded itself.
+    hook: Option<Id>,
+    /// The processes that must not get SIGTERM, because they have had their signal.
     terminated: HashSet<Id>,
-    /// The processes that have been killed, individually or with their cgroup.
+    /// The processes that have been sent SIGKILL.
     killed: HashSet<Id>,
     /// Every process found so far, excluding supervisors.
     seen: HashSet<Id>,
-    /// Whether a process that handles SIGTERM has received it.
-    is_tearing_down: bool,
+    /// The time at which the supervisors count as stuck, unless another of the job's processes is found first.
+    supervisor_deadline: Instant,
 }
 
 impl<'a> JobTermination<'a> {
@@ -192,90 +195,30 @@ impl<'a> JobTermination<'a> {
             scope,
             control,
             tally,
+            hook: None,
             terminated: HashSet::new(),
             killed: HashSet::new(),
             seen: HashSet::new(),
-            is_tearing_down: false,
+            supervisor_deadline: Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT,
         }
-    }
-
-    /// Thaws frozen cgroups so that signals arrive, and sends SIGHUP to commands at a terminal.
-    fn thaw_cgroups_and_hang_up_terminals(&self) -> io::Result<()> {
-        for group in self.scope.groups()? {
-            group.thaw()?;
-        }
-        for execution in self.scope.executions()? {
-            supervisor::hang_up_terminal(&execution);
-        }
-        Ok(())
-    }
-
-    /// Sends SIGTERM and SIGCONT to each scanned process that has not received them yet.
-    ///
-    /// Does nothing once a process of the job is handling SIGTERM, because new processes may be its cleanup commands.
-    /// Before that, a new process can only be one that was forked just before its parent was terminated.
-    fn terminate_each(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
-        if self.is_tearing_down {
-            return Ok(());
-        }
-        let ids = process_scan.processes.iter().map(|(process, _)| process.id);
-        let ids: Vec<Id> = ids.filter(|id| self.terminated.insert(*id)).collect();
-
-        // An earlier stop may have begun the teardown, before the agent restarted or the run was replaced.
-        let file =
-            self.scope.epochs()?.last().map(|epoch| self.scope.roots.lease(*epoch).folder().join(TERMINATING_FILE));
-        let earlier =
-            file.as_ref().filter(|file| file.is_file()).and_then(|file| record::read::<HashSet<Id>>(file).ok()?);
-        if earlier.is_some_and(|handlers| ids.iter().any(|id| handlers.contains(id))) {
-            self.is_tearing_down = true;
-            return Ok(());
-        }
-
-        // Handlers go first. Otherwise a shell could see its child die, and exit without running its trap. A process
-        // that has exited since the scan still shows its handler, but cannot run it.
-        let (handlers, others): (Vec<Id>, Vec<Id>) =
-            ids.iter().partition(|id| process::survives_signal(id.pid, Signal::TERM) && process::is_alive(**id));
-        for id in handlers.iter().chain(&others) {
-            self.send_signal(*id, Signal::TERM)?;
-            self.send_signal(*id, Signal::CONT)?;
-        }
-
-        self.is_tearing_down = !handlers.is_empty();
-        if let Some(file) = file.filter(|_| self.is_tearing_down) {
-            // Without the record, as on a full disk, a repeated stop sends SIGTERM again.
-            let _ = record::write_unsynced(&file, &handlers);
-        }
-        Ok(())
-    }
-
-    fn kill_each(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
-        for (process, proof) in &process_scan.processes {
-            kill(self.scope, process, proof, &mut self.tally.evidence)?;
-            if self.killed.insert(process.id) {
-                self.tally.evidence.note("killed", process.shown());
-            }
-        }
-        Ok(())
     }
 
     /// Closes the leases, so that no new command can start.
     ///
     /// If a lease stays locked, its processes are killed first. The lock holder may be a job that can see its lease's
-    /// directory, or a supervisor that was suspended while claiming a job and may have no record yet.
+    /// directory, or a supervisor that was suspended while claiming a job.
     fn close_leases(&mut self) -> Result<(), StepError> {
-        for epoch in self.scope.epochs()? {
-            let lease = self.scope.roots.lease(epoch);
+        for lease in self.scope.leases()? {
             let deadline = Instant::now() + limits::LEASE_LOCK_TIMEOUT;
             let mut backoff = Backoff::new();
             let mut is_noted = false;
             while !supervisor::close_lease(&lease)? {
                 if Instant::now() >= deadline {
                     if !std::mem::replace(&mut is_noted, true) {
-                        self.tally.evidence.note("kept-locked", format!("lease {epoch}"));
+                        self.tally.evidence.note("kept-locked", format!("lease {}", lease.epoch()));
                     }
-                    let process_scan = self.scope.scan_by_all_methods()?;
-                    let left = self.kill(process_scan)?;
-                    self.wait_for_supervisors(left)?;
+                    let process_scan = self.scan()?;
+                    self.kill(process_scan)?;
                 }
                 backoff.wait(self.control)?;
             }
@@ -288,7 +231,7 @@ impl<'a> JobTermination<'a> {
     /// creating a sandbox, because a job's supervisor may be waiting for it.
     fn hold_fresh_root_resources(&self) -> io::Result<HeldRootResources> {
         let mut held = HeldRootResources(Vec::new());
-        for lease in self.scope.epochs()?.into_iter().map(|epoch| self.scope.roots.lease(epoch)) {
+        for lease in self.scope.leases()? {
             let root_group = lease.group().map(|group| group.child(ROOT_DIRECTORY)).filter(Cgroup::exists);
             match root_group
                 .map(|root_group| (root_group, RootCreationResult::read(&lease.folder().join(ROOT_DIRECTORY))))
@@ -307,183 +250,199 @@ impl<'a> JobTermination<'a> {
         Ok(held)
     }
 
-    /// Sends SIGTERM and SIGCONT, then waits up to `grace` for the processes to exit. Returns the last scan.
-    fn terminate_gracefully(
-        &mut self,
-        mut process_scan: ProcessScan,
-        grace: Duration,
-    ) -> Result<ProcessScan, StepError> {
+    /// Sends SIGTERM, and waits until the processes have exited, the grace period is over or `is_obsolete` returns
+    /// `true`. Returns the last scan.
+    fn terminate(&mut self, mut grace: Duration, is_obsolete: impl Fn() -> bool) -> Result<ProcessScan, StepError> {
+        let mut process_scan = self.scan()?;
+        // Usually the job has exited before its lease ends, and there is nothing to signal.
+        if process_scan.is_empty() || is_obsolete() {
+            return Ok(process_scan);
+        }
+        self.wake_up(&process_scan)?;
+
+        let mut is_tearing_down = false;
+        for execution in self.scope.executions()? {
+            let Some(teardown) = Teardown::in_progress(&execution.records()) else { continue };
+            is_tearing_down = true;
+            self.terminated.extend(teardown.participants(&process_scan.processes));
+            if execution.execution_id().is_none() {
+                grace = teardown.time_left().min(grace.max(MIN_GRACE_PERIOD));
+            }
+        }
+
+        let grace = grace_within(grace, self.control.time_left());
         let started = Instant::now();
         let mut backoff = Backoff::new();
+        let mut may_signal = true;
         loop {
             let elapsed = started.elapsed();
-            if (process_scan.sure && process_scan.processes.is_empty()) || elapsed >= grace {
+            let has_ended = process_scan.is_empty() || self.are_supervisors_stuck(&process_scan);
+            if has_ended || elapsed >= grace || is_obsolete() {
                 return Ok(process_scan);
             }
 
-            self.terminate_each(&process_scan)?;
-            self.wait_for_processes(&process_scan, &mut backoff)?;
+            // Until a teardown begins, a new process can only have been forked just before its parent was terminated.
+            if may_signal {
+                let handlers = self.terminate_each(&process_scan)?;
+                may_signal = handlers.is_empty() && !is_tearing_down;
+                if !may_signal && let Some(lease) = self.scope.leases()?.pop() {
+                    Teardown::begin(&lease.folder(), handlers, grace - elapsed, true).save(&lease.folder());
+                }
+            }
+
+            self.wait_for_exits(&process_scan, &mut backoff)?;
             self.control.pause((elapsed / 50).min(limits::MAX_GRACE_PAUSE).min(grace - elapsed))?;
             process_scan = self.scan()?;
         }
     }
 
-    /// Sends SIGKILL until none of the job's processes is left. Returns the last scan.
-    fn kill(&mut self, mut process_scan: ProcessScan) -> Result<ProcessScan, StepError> {
-        let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
+    /// Thaws frozen cgroups, resumes suspended supervisors, and sends SIGHUP to commands at a terminal.
+    fn wake_up(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
+        for group in self.scope.groups()? {
+            group.thaw()?;
+        }
+        for supervisor in &process_scan.supervisors {
+            self.send_signal(*supervisor, Signal::CONT)?;
+        }
+        for execution in self.scope.executions()? {
+            supervisor::hang_up_terminal(&execution);
+        }
+        Ok(())
+    }
+
+    /// Sends SIGTERM and SIGCONT to each scanned process that has had no signal yet. Returns those that handle SIGTERM.
+    fn terminate_each(&mut self, process_scan: &ProcessScan) -> Result<Vec<Id>, StepError> {
+        let ids = process_scan.processes.iter().map(|process| process.id).filter(|id| self.terminated.insert(*id));
+
+        // Handlers go first. Otherwise a shell could see its child die, and exit without running its trap. A process
+        // that has exited since the scan still shows its handler, but cannot run it.
+        let (handlers, others): (Vec<Id>, Vec<Id>) =
+            ids.partition(|id| process::survives_signal(id.pid, Signal::TERM) && process::is_alive(*id));
+        for id in handlers.iter().chain(&others) {
+            self.send_signal(*id, Signal::TERM)?;
+            self.send_signal(*id, Signal::CONT)?;
+        }
+        Ok(handlers)
+    }
+
+    /// Sends SIGKILL until the kernel shows that every boundary is empty, and removes the cgroups.
+    fn kill(&mut self, mut process_scan: ProcessScan) -> Result<(), StepError> {
         let mut backoff = Backoff::new();
+        let mut has_killed_user = false;
         loop {
-            if process_scan.sure && process_scan.processes.is_empty() {
-                return Ok(process_scan);
+            if !process_scan.is_empty() {
+                self.kill_members(&process_scan)?;
+            } else if self.remove_cgroups()? {
+                // Nothing survives the killing of its user, but zombies keep that user in use until they are reaped.
+                if has_killed_user || self.scope.active_user()?.is_none() {
+                    return Ok(());
+                }
+                has_killed_user = self.kill_user()?;
             }
 
-            let groups = self.scope.groups()?;
-            for group in &groups {
-                group.child("job").kill(has_kill_file)?;
-            }
-            self.kill_each(&process_scan)?;
-
-            // A process may have forked since the scan. Without a cgroup, only its user can reach the child.
-            if let Some(uid) = process_scan.user
-                && groups.is_empty()
-                && self.scope.covers_all_leases()?
-            {
-                kill_user::kill_user_processes(self.scope.roots.host().launcher(), uid)?;
-            }
-
-            self.wait_for_processes(&process_scan, &mut backoff)?;
+            self.wait_for_exits(&process_scan, &mut backoff)?;
             process_scan = self.scan()?;
         }
     }
 
-    /// Waits for the supervisors to exit, which they do once they have no children, and kills any that take too long.
-    /// Returns the last scan.
-    fn wait_for_supervisors(&mut self, mut process_scan: ProcessScan) -> Result<ProcessScan, StepError> {
-        let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
-        let deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
-        let mut backoff = Backoff::new();
-        loop {
-            if process_scan.supervisors.is_empty() {
-                return Ok(process_scan);
-            }
-            if Instant::now() >= deadline {
-                for group in self.scope.groups()? {
-                    group.kill(has_kill_file)?;
-                }
-                for id in process_scan.supervisors.iter().copied() {
-                    if process_scan.sure && process_scan.processes.is_empty() {
-                        record_supervisor_finished(self.scope, id);
-                    }
-                    self.send_signal(id, Signal::KILL)?;
-                    self.tally.evidence.count("supervisors-killed", 1);
-                }
-            }
-            backoff.wait_for(&process_scan.supervisors, self.has_pidfd(), self.control)?;
-            process_scan = self.scan()?;
+    /// Kills the members of each boundary, including those that the scan has missed, and any stuck supervisors.
+    fn kill_members(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
+        self.kill_each(process_scan)?;
+        process_scan.subreapers.iter().try_for_each(|id| subreaper::kill_children(*id))?;
+
+        // An init process that is about to exit must live to report the job's exit status.
+        let are_supervisors_stuck = self.are_supervisors_stuck(process_scan);
+        if process_scan.processes.is_empty() && !are_supervisors_stuck {
+            return Ok(());
         }
-    }
 
-    /// Verifies that the cgroups are empty and removed, and that no process descends from a supervisor. `process_scan`
-    /// is the scan made after the last signal.
-    fn verify_stopped(&mut self, mut process_scan: ProcessScan) -> Result<(), StepError> {
-        let has_kill_file = self.scope.roots.host().capabilities().cgroup_kill;
-        let mut backoff = Backoff::new();
-        let mut empty_scans = 0;
-
-        loop {
-            let mut empty = process_scan.proves_no_processes_left();
-            for group in self.scope.groups()? {
-                if group.populated()? {
-                    group.kill(has_kill_file)?;
-                    empty = false;
-                } else if group.remove().is_err() {
-                    // A process joined the cgroup after the check, or has not finished exiting.
-                    empty = false;
-                }
-            }
-
-            empty_scans = match empty {
-                // No process has the job's user, inside or outside the cgroups, so none can have been missed.
-                true if process_scan.user.is_some_and(process::is_unused_user) => limits::REQUIRED_EMPTY_SCANS,
-                true => empty_scans + 1,
-                false => 0,
-            };
-            if empty_scans >= limits::REQUIRED_EMPTY_SCANS {
-                return Ok(());
-            }
-
-            backoff.wait(self.control)?;
-            process_scan = self.scan()?;
+        let groups = self.scope.groups()?;
+        for group in &groups {
+            group.child("job").kill(self.scope.roots.host().capabilities().cgroup_kill)?;
         }
+        for init in &process_scan.namespace_inits {
+            self.send_signal(*init, Signal::KILL)?;
+        }
+        if groups.is_empty() || process_scan.supervisors.is_empty() {
+            self.kill_user()?;
+        }
+
+        for id in process_scan.supervisors.iter().copied().filter(|_| are_supervisors_stuck) {
+            if !process_scan.subreapers.contains(&id) || subreaper::has_only_dead_children(id)? {
+                self.scope.record_finished(id)?;
+                self.send_signal(id, Signal::KILL)?;
+                self.tally.evidence.count("supervisors-killed", 1);
+            }
+        }
+        Ok(())
     }
 
-    /// Waits for the scanned processes to exit, but only briefly, because they may have started others.
-    fn wait_for_processes(&self, process_scan: &ProcessScan, backoff: &mut Backoff) -> Result<(), StepError> {
-        let ids: Vec<Id> = process_scan.processes.iter().map(|(process, _)| process.id).collect();
-        backoff.wait_for(&ids, self.has_pidfd(), self.control)
+    fn kill_each(&mut self, process_scan: &ProcessScan) -> Result<(), StepError> {
+        for process in &process_scan.processes {
+            self.send_signal(process.id, Signal::KILL)?;
+            if self.killed.insert(process.id) {
+                self.tally.evidence.note("killed", process.shown());
+            }
+        }
+        Ok(())
     }
 
-    fn has_pidfd(&self) -> bool {
-        self.scope.roots.host().capabilities().pidfd
+    /// Kills all processes of the worker's dedicated user, if it has any. Returns `false` if that failed.
+    fn kill_user(&self) -> io::Result<bool> {
+        let launcher = self.scope.roots.host().launcher();
+        self.scope.active_user()?.map_or(Ok(true), |uid| kill_user::kill_user_processes(launcher, uid))
+    }
+
+    /// Kills what is left in the cgroups, and removes the empty ones. Returns `true` if none remains.
+    fn remove_cgroups(&self) -> io::Result<bool> {
+        let mut are_all_removed = true;
+        for group in self.scope.groups()? {
+            if group.populated()? {
+                group.kill(self.scope.roots.host().capabilities().cgroup_kill)?;
+                are_all_removed = false;
+            } else {
+                // This fails if a process has joined the cgroup since the check, or has not finished exiting.
+                are_all_removed &= group.remove().is_ok();
+            }
+        }
+        Ok(are_all_removed)
+    }
+
+    /// Returns `true` if no process of the job has been found for so long that its supervisors should have exited.
+    fn are_supervisors_stuck(&self, process_scan: &ProcessScan) -> bool {
+        process_scan.processes.is_empty() && Instant::now() >= self.supervisor_deadline
+    }
+
+    /// Waits for the job's processes to exit, or else for its supervisors. The wait is brief, because they may have
+    /// started others.
+    fn wait_for_exits(&self, process_scan: &ProcessScan, backoff: &mut Backoff) -> Result<(), StepError> {
+        let ids: Vec<Id> = process_scan.processes.iter().map(|process| process.id).collect();
+        let ids = if ids.is_empty() { &process_scan.supervisors } else { &ids };
+        backoff.wait_for(ids, self.scope.roots.host().capabilities().pidfd, self.control)
     }
 
     fn scan(&mut self) -> Result<ProcessScan, StepError> {
         self.control.check()?;
-        let process_scan = self.scope.scan_by_cgroup_and_ancestry()?;
-        self.seen.extend(process_scan.processes.iter().map(|(process, _)| process.id));
+        let process_scan = self.scope.scan(self.hook)?;
+        if !process_scan.processes.is_empty() {
+            self.supervisor_deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
+        }
+
+        self.seen.extend(process_scan.processes.iter().map(|process| process.id));
         self.tally.left = process_scan.processes.len() as u64 + process_scan.supervisors.len() as u64;
-        self.tally.removed = (self.seen.len() as u64).saturating_sub(process_scan.processes.len() as u64);
+        self.tally.removed = (self.seen.len() - process_scan.processes.len()) as u64;
         Ok(process_scan)
     }
 
-    fn send_signal(&mut self, id: Id, signal: Signal) -> Result<bool, StepError> {
-        send_signal(self.scope, id, signal, &mut self.tally.evidence)
-    }
-}
-
-/// Kills a process. If it exited before the signal, kills its process group to catch any child that it forked.
-///
-/// A lease's processes are in the lease's own sessions, which no other process can join, and so are their groups. That
-/// only holds for processes descended from the lease, not for one that merely has a file open in its directory.
-pub(crate) fn kill(
-    scope: &ProcessSearchScope,
-    process: &Process,
-    proof: &str,
-    evidence: &mut StepEvidence,
-) -> Result<(), StepError> {
-    let was_delivered = send_signal(scope, process.id, Signal::KILL, evidence)?;
-    let by_descent = matches!(proof, "cgroup" | "tree" | "mark");
-    if !was_delivered && by_descent && process.session > 1 && process.session != process::session() {
-        process::kill_process_group(process.group);
-    }
-    Ok(())
-}
-
-/// Writes the marker file which shows that a supervisor process had no descendants left. The agent does this on behalf
-/// of a supervisor that it is about to kill.
-pub(super) fn record_supervisor_finished(scope: &ProcessSearchScope, supervisor: Id) {
-    for execution in scope.executions().unwrap_or_default() {
-        if matches!(supervisor::supervisor_record(&execution), Ok(Some(record)) if record.supervisor == supervisor) {
-            finished::write_finished_marker(&execution.records());
+    /// Sends a signal. A permission error is only noted in the step's report, since a survivor makes the step time out.
+    fn send_signal(&mut self, id: Id, signal: Signal) -> Result<(), StepError> {
+        match process::signal(id, signal, self.scope.roots.host().capabilities().pidfd) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                self.tally.evidence.note("not-permitted", id.pid.to_string());
+                Ok(())
+            }
+            sent => Ok(sent.map(drop)?),
         }
-    }
-}
-
-/// Sends a signal, and returns `true` if it was delivered. A permission error is only noted in the step's report, since
-/// the final check reports any survivor.
-pub(super) fn send_signal(
-    scope: &ProcessSearchScope,
-    id: Id,
-    signal: Signal,
-    evidence: &mut StepEvidence,
-) -> Result<bool, StepError> {
-    match process::signal(id, signal, scope.roots.host().capabilities().pidfd) {
-        Ok(sent) => Ok(sent),
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            evidence.note("not-permitted", id.pid.to_string());
-            Ok(false)
-        }
-        Err(error) => Err(error.into()),
     }
 }
 
@@ -505,7 +464,7 @@ mod tests {
             let handler = process::read(child.id().try_into().unwrap()).unwrap().unwrap();
             wait_until("its trap", || process::survives_signal(handler.id.pid, Signal::TERM)).await;
             let mut process_scan = ProcessScan::default();
-            process_scan.processes.push((handler.clone(), "tree"));
+            process_scan.processes.push(handler.clone());
             if has_exited {
                 child.kill().unwrap();
                 wait_until("its exit", || !process::is_alive(handler.id)).await;
@@ -513,11 +472,11 @@ mod tests {
 
             let mut tally = StepTally::default();
             let mut termination = JobTermination::new(&scope, &control, &mut tally);
-            termination.terminate_each(&process_scan).unwrap();
+            let handlers = termination.terminate_each(&process_scan).unwrap();
 
             child.kill().unwrap();
             child.wait().unwrap();
-            assert_eq!(termination.is_tearing_down, !has_exited);
+            assert_eq!(handlers.is_empty(), has_exited);
         }
     }
 }

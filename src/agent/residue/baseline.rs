@@ -1,6 +1,6 @@
 //! Records a worker's state when it was last clean (its *baseline*), and finds anything left beyond that (*residue*).
 //!
-//! The baseline covers what belongs to the worker: its processes (by cgroup and mark), the entries of its own
+//! The baseline covers what belongs to the worker: the processes in its jobs' boundaries, the entries of its own
 //! directories and the pool's extra ones, and the mounts below them. The host's other processes, users and directories
 //! change for unrelated reasons, and only count as residue if a step of the plan checks them (see `snapshot`).
 //!
@@ -31,6 +31,7 @@ use crate::directories::{aside, attributes, links};
 use crate::host::job_access::HostWriteAccess;
 use crate::host::{WorkerPaths, oom};
 use crate::os::mounts::Stacks;
+use crate::os::process::Process;
 use crate::os::{mounts, record};
 use crate::processes::ProcessSearchScope;
 use crate::residue::attribution::ChangeAttribution;
@@ -123,13 +124,11 @@ impl Baseline {
         worker_paths: &WorkerPaths,
         run_token: u64,
         directories: &[PathBuf],
-        coverage: PlanCoverage,
+        _coverage: PlanCoverage,
     ) -> io::Result<Self> {
         let scope = ProcessSearchScope { roots: worker_paths.clone(), tokens: 0..=run_token };
-        // A quick check is enough: since the strays step, only the plan's own commands have run, and each ends with its
-        // own search.
-        let found = if coverage.processes { scope.confirm_empty_scan() } else { scope.scan_by_all_methods() }?;
-        let processes = found.processes.iter().map(|(process, proof)| format!("{} by {proof}", process.shown()));
+        let found = scope.scan(None)?;
+        let processes = found.processes.iter().map(Process::shown);
 
         let mut mounted = mounts::at_or_below(directories)?;
         mounted.extend(mounts::below(&[worker_paths.folder()])?);

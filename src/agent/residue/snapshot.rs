@@ -169,8 +169,7 @@ impl HostSnapshot {
         if job_access == HostWriteAccess::Everything {
             snapshot.add_ipc_objects(scope, user)?;
             // Sockets and processes of the agent's user belong to other programs, because none of the worker's job
-            // processes is alive. The agent has adopted any orphans and `strays` has killed them, unless the host lacks
-            // subreapers.
+            // processes is alive. Only on a host without subreapers can a job's orphans leave its boundary.
             if own.is_some() || !worker_paths.host().capabilities().subreaper {
                 snapshot.add_sockets_and_orphans(scope, worker_paths)?;
             }
@@ -369,8 +368,8 @@ const REMOVED_ITEM_SUFFIX: &str = " is gone";
 fn other_workers_processes(worker_paths: &WorkerPaths) -> io::Result<HashSet<Id>> {
     let mut found = HashSet::new();
     for other in worker_paths.host().other_workers(worker_paths.worker())? {
-        let theirs = ProcessSearchScope { roots: other, tokens: 0..=u64::MAX }.scan_by_all_methods()?;
-        found.extend(theirs.processes.iter().map(|(process, _)| process.id));
+        let theirs = ProcessSearchScope { roots: other, tokens: 0..=u64::MAX }.scan(None)?;
+        found.extend(theirs.processes.iter().map(|process| process.id));
         found.extend(theirs.supervisors);
     }
     Ok(found)

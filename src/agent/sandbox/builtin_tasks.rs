@@ -25,8 +25,8 @@ use crate::os::process::{self, Id};
 use crate::sandbox::{HelperTask, Launcher};
 use crate::transfer::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE};
 
-/// The environment variables passed to the helper process: those that file copies need, and those by which cleaning
-/// identifies it.
+/// The environment variables passed to the helper process: those that file copies need, and those that name its
+/// lease.
 const HELPER_ENV_VARIABLES: [&str; 5] =
     ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE];
 

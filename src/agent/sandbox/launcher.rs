@@ -93,7 +93,9 @@ pub(crate) enum HelperTask {
     Sweep { uid: u32 },
     /// Start a session, enter the cgroup `group`, and execute a command. The command precedes this task on the helper's
     /// command line, and `words` is the number of arguments that it occupies.
-    Enter { group: Option<PathBuf>, words: usize },
+    ///
+    /// If `subreaper_record` is set, the helper instead records itself there and runs the command as its child.
+    Enter { group: Option<PathBuf>, subreaper_record: Option<PathBuf>, words: usize },
     /// Start a session on the terminal at standard input, and execute a command. The command precedes this task on the
     /// helper's command line, and `words` is the number of arguments that it occupies.
     AtTerminal { words: usize },
@@ -186,10 +188,15 @@ impl Launcher {
         self.output_bytes
     }
 
-    /// Builds a helper command that starts a session, enters `group` and executes `command`. Each argument is passed
-    /// separately, because the kernel limits one argument to 128 KiB.
-    pub(crate) fn command_in_cgroup(&self, group: Option<PathBuf>, command: &[String]) -> io::Result<Command> {
-        self.build_command(command, &HelperTask::Enter { group, words: command.len() })
+    /// Builds a helper command that starts a session and runs `command` in a cgroup or below a subreaper. Each argument
+    /// is passed separately, because the kernel limits one argument to 128 KiB.
+    pub(crate) fn command_in_boundary(
+        &self,
+        group: Option<PathBuf>,
+        subreaper_record: Option<PathBuf>,
+        command: &[String],
+    ) -> io::Result<Command> {
+        self.build_command(command, &HelperTask::Enter { group, subreaper_record, words: command.len() })
     }
 
     /// Builds a helper command that starts a session on the terminal at its standard input and executes `command`.

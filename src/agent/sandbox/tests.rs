@@ -425,12 +425,12 @@ async fn a_process_of_the_workers_user_is_a_stray_wherever_it_is() {
     // While a newer lease exists, the process may belong to it.
     fs::create_dir_all(bench.roots.lease(9).folder()).unwrap();
     let scope = |end| processes::ProcessSearchScope { roots: bench.roots.clone(), tokens: 0..=end };
-    assert!(scope(8).scan_by_all_methods().unwrap().processes.is_empty());
-    let found = scope(10).scan_by_all_methods().unwrap().processes;
-    assert!(found.iter().any(|(process, proof)| process.id.pid == pid && *proof == "user"), "{found:?}");
+    assert!(scope(8).scan(None).unwrap().processes.is_empty());
+    let found = scope(10).scan(None).unwrap().processes;
+    assert!(found.iter().any(|process| process.id.pid == pid), "{found:?}");
     fs::remove_dir(bench.roots.lease(9).folder()).unwrap();
     let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
-    assert!(receipt.steps[1].evidence.contains("stray-by-user=1 [sleep("), "{receipt:#?}");
+    assert_eq!(receipt.steps[0].removed, 1, "{receipt:#?}");
     assert!(!child.wait().unwrap().success());
 }
 
@@ -448,7 +448,7 @@ async fn ignores_a_mark_forged_by_another_workers_user() {
     wait_until("its user", || process::has_user(pid, uid).unwrap()).await;
     let found = [&bench.roots, &other].map(|roots| {
         let scope = processes::ProcessSearchScope { roots: roots.clone(), tokens: 0..=10 };
-        scope.scan_by_all_methods().unwrap().processes.len()
+        scope.scan(None).unwrap().processes.len()
     });
     child.kill().unwrap();
     child.wait().unwrap();
@@ -456,8 +456,10 @@ async fn ignores_a_mark_forged_by_another_workers_user() {
 }
 
 #[tokio::test]
-async fn operators_process_is_only_reported_if_the_job_has_a_dedicated_user() {
-    for bench in [with_dedicated_user(), contained()].into_iter().flatten() {
+async fn operators_process_is_only_reported() {
+    let without_user =
+        [TestHost::uncontained(&["cgroup"]), TestHost::uncontained(&[]), TestHost::without(&["own-uid"])];
+    for bench in [with_dedicated_user(), contained()].into_iter().flatten().chain(without_user) {
         job_output(&bench, 7, "true").await;
         let work = bench.roots.lease(7).work();
         let sleep = || std::process::Command::new("sleep");

@@ -19,6 +19,7 @@ use super::{SupervisorRecord, spare};
 use crate::failpoint;
 use crate::os::cgroup::{Cgroup, enable_memory_accounting};
 use crate::os::record::ReservedRecord;
+use crate::os::subreaper::OwnRecord;
 use crate::os::{process, record};
 
 /// Writes a line to the supervisor's log, ignoring errors such as a full disk.
@@ -32,6 +33,8 @@ pub(super) struct ClaimedJob {
     pub(super) record: SupervisorRecord,
     pub(super) control: File,
     pub(super) slots: ReservedRecords,
+    /// The record of this process as the job's only boundary, if it is that.
+    pub(super) subreaper: Option<OwnRecord>,
 }
 
 /// The preallocated space for the records that the supervisor writes later.
@@ -56,7 +59,7 @@ pub(super) fn claim_job(directory: &Path, lease: &Path) -> io::Result<Option<Cla
     let flags = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
     let control = OpenOptions::new().read(true).write(true).custom_flags(flags).open(directory.join("control"))?;
 
-    // If this fails, orphans go to the host's init process, and can still be found by their environment mark.
+    // Linux has supported this since 3.4. The agent reports a host that refuses it.
     let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
     let grouped = spec.group.as_deref().is_some_and(|path| match set_up_cgroups(path) {
         Ok(()) => true,
@@ -65,6 +68,9 @@ pub(super) fn claim_job(directory: &Path, lease: &Path) -> io::Result<Option<Cla
             false
         }
     });
+
+    let is_only_boundary = !grouped && spec.containment.uid.is_none() && spec.containment.view.is_none();
+    let subreaper = spec.subreaper_record.as_deref().filter(|_| is_only_boundary).map(OwnRecord::create).transpose()?;
 
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let record = SupervisorRecord {
@@ -76,9 +82,9 @@ pub(super) fn claim_job(directory: &Path, lease: &Path) -> io::Result<Option<Cla
         supervisor: process::own()?,
         init: None,
         main: None,
-        parent: parent_process()?,
         since_unix_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
         grouped,
+        has_subreaper_record: subreaper.is_some(),
         uid: spec.containment.uid,
         minds_ends: true,
     };
@@ -93,7 +99,7 @@ pub(super) fn claim_job(directory: &Path, lease: &Path) -> io::Result<Option<Cla
     record::write_unsynced(&directory.join("lease.json"), &record)?;
     notify_agent();
     failpoint::hit("agent.supervisor.after_record");
-    Ok(Some(ClaimedJob { spec, record, control, slots }))
+    Ok(Some(ClaimedJob { spec, record, control, slots, subreaper }))
 }
 
 /// Tells the agent that this supervisor has taken responsibility for the job, by closing the otherwise unused standard
@@ -101,12 +107,6 @@ pub(super) fn claim_job(directory: &Path, lease: &Path) -> io::Result<Option<Cla
 fn notify_agent() {
     let null = OpenOptions::new().write(true).open("/dev/null");
     let _ = null.and_then(|null| Ok(rustix::stdio::dup2_stdout(null)?));
-}
-
-/// Returns this process's parent, if it still exists.
-fn parent_process() -> io::Result<Option<process::Id>> {
-    let Some(pid) = rustix::process::getppid() else { return Ok(None) };
-    Ok(process::read(pid.as_raw_nonzero().get())?.map(|process| process.id))
 }
 
 fn set_up_cgroups(path: &Path) -> io::Result<()> {

@@ -11,7 +11,7 @@ const OUTPUT_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long output is collected after the main process has exited, even if a daemon never stops writing.
 const LATE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum time between SIGTERM and SIGKILL, which is the same as after Ctrl-C.
-const MIN_GRACE_PERIOD: Duration = Duration::from_secs(5);
+pub(crate) const MIN_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The exit status of a command that exceeded its timeout, as with `timeout(1)`.
 pub(super) const EXIT_TIMED_OUT: i32 = 124;

@@ -11,6 +11,7 @@
 //!   writing it.
 //! * Either all of the job's output is in the streams before `exit.json` is written, or that record says that a process
 //!   kept the output open.
+//! * After a signal that asks the job to end, `exit.json` waits for its recipients or for the end of the grace period.
 //! * A job whose lease has already been stopped is never started.
 
 use std::fs::File;
@@ -28,18 +29,20 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::claim::{ClaimedJob, ReservedRecords, claim_job, log_line};
 use super::commands::RESULTS_EXECUTION_ID;
-use super::deadlines::{EXIT_TIMED_OUT, LateOutputTimer, TimeoutTimer};
+use super::deadlines::{EXIT_TIMED_OUT, LateOutputTimer, MIN_GRACE_PERIOD, TimeoutTimer};
 use super::input::JobInput;
 use super::out_of_memory::OomWatch;
 use super::pumps::OutputPump;
 use super::spec::{ExecutionSpec, HelperWork};
 use super::streams::{CLIENT_ATTACHED_BYTE, CLOSE_STDERR_BYTE, CLOSE_STDOUT_BYTE};
+use super::teardown::Teardown;
 use super::terminal::RESIZE_CONTROL_BYTE;
 use super::usage::{SAMPLE_INTERVAL, UsageMeter};
 use super::{Exit, SupervisorRecord, finished, interruption, terminal};
-use crate::os::process;
+use crate::os::process::Process;
 use crate::os::record::ReservedRecord;
 use crate::os::signals::{SignalListener, catch_ignored_signals, deliver_signal, signal_from_number};
+use crate::os::{process, subreaper};
 use crate::sandbox::{
     EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, EXIT_WORKER_FAILED, InitMessage, JobPipes, NamespaceInit, SpawnError,
     SpawnedJob,
@@ -52,26 +55,27 @@ mod limits {
     /// How often the supervisor polls for new standard input for its job. The agent normally notifies it of new input,
     /// but may die before doing so.
     pub(super) const INPUT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+    /// How often the supervisor checks whether a teardown has ended. The processes need not be its own children.
+    pub(super) const TEARDOWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 }
 
 /// Runs the supervisor for the job whose records are in `directory`. `lease` is the lease's directory.
 pub(crate) fn supervise(directory: &Path, lease: &Path) -> ExitCode {
     let ended = claim_job(directory, lease).and_then(|claimed| match claimed {
-        Some(ClaimedJob { spec, record, control, slots }) => {
-            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        Some(ClaimedJob { spec, record, control, slots, subreaper: _subreaper }) => {
+            let supervised = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
                 catch_ignored_signals()?;
-                Supervisor::start(directory, lease, &spec, record, slots)?.run(control).await.map(|()| true)
-            })
+                Supervisor::start(directory, lease, &spec, record, slots)?.run(control).await
+            });
+            if supervised.is_ok() || subreaper::is_current_process_childless() {
+                finished::write_finished_marker(directory);
+            }
+            supervised
         }
-        None => Ok(false),
+        None => Ok(()),
     });
     match ended {
-        Ok(true) => {
-            // Only at this point is no descendant left.
-            finished::write_finished_marker(directory);
-            ExitCode::SUCCESS
-        }
-        Ok(false) => ExitCode::SUCCESS,
+        Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             log_line(&format!("supervisor of {}: {error}", directory.display()));
             ExitCode::FAILURE
@@ -89,13 +93,14 @@ struct EndingJob {
 
 struct Supervisor {
     folder: PathBuf,
+    lease: PathBuf,
     begun: Instant,
     /// The job's main process, while it is a live child of this process.
     main: Option<rustix::process::Pid>,
     /// The init process of the job's namespaces, if it has any. The job is then init's child.
     init: Option<NamespaceInit>,
-    /// The job's main process inside the namespaces, with its pid as seen from here.
-    namespaced_main: Option<process::Id>,
+    /// The job's main process, with its pid as seen from here. It leads the job's process group.
+    main_id: Option<process::Id>,
     /// Whether none of the job's processes is left in its namespaces. Init may keep running for other commands of the
     /// lease.
     childless: bool,
@@ -107,6 +112,10 @@ struct Supervisor {
     usage: UsageMeter,
     slot: ReservedRecord,
     timeout: Option<TimeoutTimer>,
+    /// The time that the job gets to end after a signal.
+    grace: Duration,
+    /// The teardown that a forwarded signal has begun.
+    teardown: Option<Teardown>,
     ending: Option<EndingJob>,
     /// The job's exit status, until it has been written to disk.
     pending_exit: Option<Exit>,
@@ -128,10 +137,11 @@ impl Supervisor {
         let (out, err) = OutputPump::pair(directory, spec.output_bytes)?;
         let mut this = Self {
             folder: directory.to_path_buf(),
+            lease: lease.to_path_buf(),
             begun: Instant::now(),
             main: None,
             init: None,
-            namespaced_main: None,
+            main_id: None,
             childless: false,
             out,
             err,
@@ -140,6 +150,8 @@ impl Supervisor {
             usage: UsageMeter::new(lease, spec.group.as_ref().filter(|_| record.grouped), &spec.containment),
             slot: slots.exit,
             timeout: None,
+            grace: spec.stop_grace.max(MIN_GRACE_PERIOD),
+            teardown: None,
             ending: None,
             pending_exit: None,
             exited: false,
@@ -208,10 +220,10 @@ impl Supervisor {
             }
             SpawnedJob::Namespaced(init) => {
                 (record.init, record.main) = init.ids()?;
-                self.namespaced_main = record.main;
                 self.init = Some(init.into_async()?);
             }
         }
+        self.main_id = record.main;
         Ok(())
     }
 
@@ -230,7 +242,8 @@ impl Supervisor {
 
         loop {
             let is_childless = self.reap()?;
-            let deadline = self.enforce_timeout(is_childless).or_else(|| self.finish_if_output_has_ended());
+            let deadline = self.enforce_timeout(is_childless).or_else(|| self.wait_for_teardown());
+            let deadline = deadline.or_else(|| self.finish_if_output_has_ended());
             if is_childless && self.ending.is_none() && self.pending_exit.is_none() {
                 // A background process may have written something just before it exited.
                 self.out.drain();
@@ -323,19 +336,58 @@ impl Supervisor {
         Some(deadline)
     }
 
-    /// Sends a signal to every process of the job, including those that have left its process group.
+    /// Sends a signal to every process of the job, including those that have left its process group. SIGTERM skips
+    /// those that have already been asked to end.
     fn signal_all_processes(&self, signal: Signal) -> io::Result<()> {
-        let own = process::own()?;
-        let init = self.init.as_ref().map(|init| init.pid.as_raw_nonzero().get());
-        let mut processes = Vec::from_iter(process::descendants(&process::all()?.processes, &[own]));
-        // Parents usually have lower ids. A shell that saw its child die first would start its next command.
-        processes.sort_unstable_by_key(|id| id.pid);
+        let mut processes = self.job_processes()?;
+        if signal == Signal::TERM {
+            for earlier in [&self.folder, &self.lease].into_iter().filter_map(|it| Teardown::in_progress(it)) {
+                let participants = earlier.participants(&processes);
+                processes.retain(|process| !participants.contains(&process.id));
+            }
+            let recipients = processes.iter().map(|process| process.id).collect();
+            Teardown::begin(&self.folder, recipients, self.grace, false).save(&self.folder);
+        }
 
-        let job = processes.into_iter().filter(|id| *id != own && Some(id.pid) != init);
+        // Parents usually have lower ids. A shell that saw its child die first would start its next command.
+        processes.sort_unstable_by_key(|process| process.id.pid);
         // A suspended process only handles the signal once it runs again.
-        let signals = job.flat_map(|id| [(id, signal), (id, Signal::CONT)]);
+        let signals = processes.iter().flat_map(|process| [(process.id, signal), (process.id, Signal::CONT)]);
         let results: Vec<_> = signals.map(|(id, signal)| process::signal(id, signal, false)).collect();
         results.into_iter().try_for_each(|result| result.map(drop))
+    }
+
+    fn job_processes(&self) -> io::Result<Vec<Process>> {
+        let init = self.init.as_ref().map(|init| init.pid.as_raw_nonzero().get());
+        let mut processes = process::all()?.processes;
+        let descendants = process::descendants(&processes, &[process::own()?]);
+        processes.retain(|process| descendants.contains(&process.id) && Some(process.id.pid) != init);
+        Ok(processes)
+    }
+
+    /// Begins a teardown for the members of the job's process group, which are about to receive `signal`.
+    fn begin_teardown(&mut self, signal: Signal) {
+        // A shell starts background commands with SIGINT ignored. Those get their signal when the lease ends.
+        let needs_sigterm = |pid| process::ignores_signal(pid, signal) && !process::ignores_signal(pid, Signal::TERM);
+        let group = self.main_id.map(|main| main.pid);
+        let processes = self.job_processes().unwrap_or_default().into_iter();
+        let recipients =
+            processes.filter(|it| Some(it.group) == group && it.state != b'T' && !needs_sigterm(it.id.pid));
+
+        let teardown = Teardown::begin(&self.folder, recipients.map(|it| it.id).collect(), self.grace, false);
+        // Many programs only reload their settings at SIGHUP, so it does not replace SIGTERM.
+        if signal != Signal::HUP {
+            teardown.save(&self.folder);
+        }
+        self.teardown = Some(teardown);
+    }
+
+    /// Delays the job's exit while a teardown outlasts the main process, which may only have been a wrapper. Returns the
+    /// time of the next check.
+    fn wait_for_teardown(&self) -> Option<Instant> {
+        let teardown = self.teardown.as_ref().filter(|_| self.ending.is_some())?;
+        let is_running = !teardown.time_left().is_zero() && teardown.has_live_recipient();
+        is_running.then(|| Instant::now() + limits::TEARDOWN_POLL_INTERVAL)
     }
 
     /// Records the exit status once the job's output is closed, or has been open for too long. Until then, returns the
@@ -395,7 +447,7 @@ impl Supervisor {
         }
         if !self.exited {
             // If init was the first process of its namespaces, the kernel has already killed the job.
-            if let Some(Err(error)) = self.namespaced_main.map(process::kill_process_tree) {
+            if let Some(Err(error)) = self.main_id.map(process::kill_process_tree) {
                 log_line(&format!("cannot kill the job, which may still be running: {error}"));
             }
             self.handle_job_exit(0, Signal::KILL.as_raw());
@@ -477,12 +529,17 @@ impl Supervisor {
     }
 
     /// Forwards a signal to the job. Once the main process has exited, SIGINT, SIGTERM, SIGHUP and SIGKILL end the wait
-    /// for the job's remaining output.
+    /// for the job's teardown and remaining output.
     fn forward_signal(&mut self, number: u8) {
-        if let Some(ending) = &mut self.ending
-            && matches!(signal_from_number(number), Some(Signal::INT | Signal::TERM | Signal::HUP | Signal::KILL))
-        {
-            ending.timer.expire(Instant::now());
+        match (signal_from_number(number), &mut self.ending) {
+            (Some(Signal::INT | Signal::TERM | Signal::HUP | Signal::KILL), Some(ending)) => {
+                ending.timer.expire(Instant::now());
+                self.teardown = None;
+            }
+            (Some(signal @ (Signal::INT | Signal::TERM | Signal::HUP)), None) if !self.exited => {
+                self.begin_teardown(signal);
+            }
+            _ => {}
         }
 
         if let Some(init) = &self.init {

@@ -93,6 +93,8 @@ pub(crate) struct ExecutionSpec {
     pub(super) terminal: Option<TerminalSize>,
     #[serde(default)]
     pub(super) time_limit: Option<TimeLimit>,
+    #[serde(default)]
+    pub(super) stop_grace: Duration,
     /// The number of bytes kept of each output stream. Records from older releases get the default.
     #[serde(default = "output_bytes")]
     pub(super) output_bytes: u64,
@@ -102,6 +104,9 @@ pub(crate) struct ExecutionSpec {
     folders: Vec<PathBuf>,
     /// The cgroup to create and enter, or `None` if the host has no cgroups.
     pub(super) group: Option<PathBuf>,
+    /// Where the supervisor records itself if the job gets no other boundary (see `os::subreaper`).
+    #[serde(default)]
+    pub(super) subreaper_record: Option<PathBuf>,
     /// The job's isolation settings. Records from older releases get the default.
     #[serde(default)]
     pub(super) containment: Containment,
@@ -260,10 +265,12 @@ pub(super) fn build_execution_spec(
         merge_output: job.merge_output,
         terminal: job.terminal,
         time_limit: job.time_limit,
+        stop_grace: job.stop_grace,
         output_bytes: if job.terminal.is_some() { output_bytes.min(TERMINAL_OUTPUT_BYTES) } else { output_bytes },
         work: if job.folder.is_empty() { paths.work } else { paths.work.join(&job.folder) },
         folders: directories,
         group: lease.group().map(|group| group.path().to_path_buf()),
+        subreaper_record: Some(lease.roots().subreaper_record_prefix(lease.epoch())),
         containment,
     })
 }

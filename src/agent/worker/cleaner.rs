@@ -24,7 +24,7 @@ use crate::rootfs::{TemplateManager, lease};
 use crate::sandbox::RootSpec;
 use crate::worker::external_jobs;
 use crate::worker::state::CleaningRun;
-use crate::{cleanup, directories, supervisor};
+use crate::{cleanup, directories, processes, supervisor};
 
 /// Performs cleaning runs for workers.
 pub trait Cleaner: Send + Sync + 'static {
@@ -168,6 +168,10 @@ impl Cleaner for HostCleaner {
                         %error,
                         "cannot save the leftovers that the operator accepted; they will be reported again"
                     );
+                }
+
+                if resumed && let Err(error) = processes::accept_lost_boundaries(&worker_roots) {
+                    tracing::warn!(worker = worker_roots.worker(), %error, "cannot forget the killed supervisors");
                 }
 
                 // A job's files were kept for inspection because it was declared broken or held, so its caches cannot

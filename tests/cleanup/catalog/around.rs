@@ -8,6 +8,7 @@
 use remuda_wire::v1;
 use remuda_wire::v1::step::Kind as Step;
 
+use super::processes::{BOUNDARY_LOST, KILL_ORPHAN};
 use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
 
 /// Sets the cleaning plan to the default steps followed by `more`. A baseline step guards the paths in `guarded`, which
@@ -187,8 +188,7 @@ pub(super) const KINDS: &[Kind] = &[
         ..WITH_BASELINE
     },
     Kind {
-        // The process has no link to the lease: no environment, no directory and a different user. The agent adopts it
-        // as an orphan.
+        // The process has no link to the lease: no environment, no directory and a different user.
         name: "listener-of-another-user",
         script: r#"
             needs perl
@@ -196,11 +196,13 @@ pub(super) const KINDS: &[Kind] = &[
             (cd /; env -i setsid /mnt/setuid --reuid 65533 --regid 65533 --clear-groups perl -MIO::Socket::INET -e '
                 $0 = "dirt-listener";
                 $s = IO::Socket::INET->new(LocalAddr => "127.0.0.1:4713", Listen => 5) or die;
-                sleep 1000' < /dev/null > /dev/null 2>&1 &)
+                sleep 1000' < /dev/null > /dev/null 2>&1 & echo $! > "$SAID/pid")
             until grep -q 0100007F:1269 /proc/net/tcp; do sleep 0.01; done
             kill -KILL $PPID || refused "signal its supervisor"
             dirty"#,
         observed_as: "socket tcp 0100007F:1269",
+        expected_uncontained: Some(BOUNDARY_LOST),
+        repair_script: KILL_ORPHAN,
         configure_pool: |spec| set_cleaning_steps(spec, &[Step::Sockets], &[]),
         setups: &[AgentSetup::Strong, AgentSetup::Bare],
         ..WITH_BASELINE

@@ -3,6 +3,7 @@
 //! If the job has its own namespaces and uid, these either disappear with the job or can be identified by the uid. If
 //! jobs share the agent's user and namespaces, the agent reports the new items and an operator decides.
 
+use super::processes::{BOUNDARY_LOST, KILL_ORPHAN};
 use crate::kind::{AgentSetup, CLEANED, Expected, Kind, Needs};
 
 /// The default values for kinds that only containment can prevent or attribute to a job.
@@ -119,11 +120,13 @@ pub(super) const KINDS: &[Kind] = &[
         script: r#"
             group=$(sed -n 's/^[^ ]* \([^ ]*\) cgroup2 .*/\1/p' /proc/mounts | head -n 1)
             named dirt-gone sleep
-            (cd /; env -i setsid "$HOME/dirt-gone" 1000 < /dev/null > /dev/null 2>&1 & echo $! > "$HOME/gone")
-            [ -n "$group" ] && cat "$HOME/gone" > "$group/cgroup.procs"
+            (cd /; env -i setsid "$HOME/dirt-gone" 1000 < /dev/null > /dev/null 2>&1 & echo $! > "$SAID/pid")
+            [ -n "$group" ] && cat "$SAID/pid" > "$group/cgroup.procs"
             kill -KILL $PPID || refused "signal its supervisor"
             dirty"#,
         observed_as: "process dirt-gone",
+        expected_uncontained: Some(BOUNDARY_LOST),
+        repair_script: KILL_ORPHAN,
         ..CLEANED
     },
     Kind {

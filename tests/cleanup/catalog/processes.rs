@@ -2,7 +2,17 @@
 
 use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
 
-pub(super) const KINDS: &[Kind] = &[
+/// The result of a job that kills its supervisor when that is its only boundary.
+pub(super) const BOUNDARY_LOST: Expected = Expected::Maintenance {
+    reason: "LEFTOVER_PROCESSES",
+    evidence_text: "killed-supervisor-left-unknown-processes",
+    why: "nothing shows which processes were the job's",
+};
+
+/// The repair after [`BOUNDARY_LOST`], for a job that has written its orphan's pid to `$SAID/pid`.
+pub(super) const KILL_ORPHAN: &str = "kill -KILL $(cat /mnt/said/pid)";
+
+pub(crate) const KINDS: &[Kind] = &[
     Kind {
         name: "daemon-by-double-fork",
         script: r#"
@@ -170,31 +180,33 @@ END
         ..CLEANED
     },
     Kind {
-        // With its supervisor dead, the orphan is reparented to process 1. Its cgroup, environment and directory still
-        // identify it.
+        // With its supervisor dead, the orphan is only inside a boundary if the job has a cgroup, namespace or user.
         name: "supervisor-killed",
         script: r#"
             named dirt-orphan sleep
             setsid "$HOME/dirt-orphan" 1000 < /dev/null > /dev/null 2>&1 &
+            echo $! > "$SAID/pid"
             kill -KILL $PPID || refused "signal its supervisor"
             # What the library leaves of a killed process by which this agent's clock is set.
             rm -f /dev/shm/faketime_shm_$PPID /dev/shm/sem.faketime_sem_$PPID
             dirty"#,
         observed_as: "process dirt-orphan",
+        expected_uncontained: Some(BOUNDARY_LOST),
+        repair_script: KILL_ORPHAN,
         ..CLEANED
     },
     Kind {
-        // The agent finds this process by its cgroup. Without cgroups, it relies on adopting the orphan, since it
-        // started the supervisor.
         name: "supervisor-killed-and-nothing-kept-of-the-lease",
         script: r#"
             named dirt-orphan sleep
-            (cd /; env -i setsid "$HOME/dirt-orphan" 1000 < /dev/null > /dev/null 2>&1 &)
+            (cd /; env -i setsid "$HOME/dirt-orphan" 1000 < /dev/null > /dev/null 2>&1 & echo $! > "$SAID/pid")
             kill -KILL $PPID || refused "signal its supervisor"
             # What the library leaves of a killed process by which this agent's clock is set.
             rm -f /dev/shm/faketime_shm_$PPID /dev/shm/sem.faketime_sem_$PPID
             dirty"#,
         observed_as: "process dirt-orphan",
+        expected_uncontained: Some(BOUNDARY_LOST),
+        repair_script: KILL_ORPHAN,
         in_sample: true,
         ..CLEANED
     },
@@ -254,8 +266,8 @@ END
         ..CLEANED
     },
     Kind {
-        // The job deletes the record that identifies its supervisor, so the agent must rely on ancestry, cgroup and
-        // environment.
+        // The job deletes the record that identifies its supervisor, so the agent must rely on its cgroup or on
+        // its record as a subreaper.
         name: "records-of-the-lease-removed",
         script: r#"
             named dirt-unknown sleep
@@ -326,7 +338,7 @@ END
             why: "an ordinary user may not signal another's process",
         },
         setups: &AgentSetup::USERS,
-        repair_script: "kill -KILL $(cat /mnt/said/pid)",
+        repair_script: KILL_ORPHAN,
         ..CLEANED
     },
 ];

@@ -1,8 +1,10 @@
 //! Tests the cleanup of processes that resist being stopped.
 
 use super::*;
-use crate::host::fixtures::{is_alive, skip, wait_for_exit, wait_for_pid_file, wait_for_sleeping_pid, wait_until};
-use crate::host::{LeasePaths, MARK};
+use crate::host::MARK;
+use crate::host::fixtures::{
+    TEST_TIMEOUT, is_alive, skip, wait_for_exit, wait_for_pid_file, wait_for_sleeping_pid, wait_until,
+};
 use crate::os::process;
 use crate::supervisor;
 
@@ -119,7 +121,7 @@ async fn kills_a_frozen_cgroup() {
 }
 
 #[tokio::test]
-async fn process_that_escaped_its_cgroup_and_tree_is_killed_as_a_stray() {
+async fn process_that_left_its_cgroup_is_killed_below_its_supervisor() {
     let bench = TestHost::uncontained(&[]);
     let lease = bench.start(7, "setsid sh -c 'sleep 1000 & echo $! > daemon' & wait; sleep 1000").await;
     let daemon = wait_for_sleeping_pid(&lease.work().join("daemon")).await;
@@ -127,16 +129,31 @@ async fn process_that_escaped_its_cgroup_and_tree_is_killed_as_a_stray() {
     if std::fs::write(base.join("cgroup.procs"), daemon.to_string()).is_err() {
         return skip("processes cannot be moved out of a group");
     }
-    // Once the supervisor is dead, only the daemon's environment mark ties it to the lease.
-    let supervisor = supervisor::supervisor_record(&lease).unwrap().unwrap().supervisor;
-    process::signal(supervisor, rustix::process::Signal::KILL, true).unwrap();
-    wait_until("the supervisor's end", || !process::is_alive(supervisor)).await;
-    wait_until_reparented(supervisor, daemon).await;
-    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
-    assert_clean(&bench, &receipt);
+
+    assert_clean(&bench, &clean(&bench, 8, &plan(&BASIC_STEPS)).await);
     assert!(!is_alive(daemon));
-    let strays = step(&receipt, "strays");
-    assert!(strays.removed == 1 && strays.evidence.contains("stray-by-mark=1"), "{strays:?}");
+}
+
+/// A service such as `at` starts its process with the job's environment, but outside the job's boundary.
+#[tokio::test]
+async fn process_that_a_service_started_for_the_job_is_reported() {
+    for bench in TestHost::with_and_without_cgroups() {
+        let lease = bench.start(7, "true").await;
+        let mut service = std::process::Command::new("sleep");
+        let mut service = service.arg("60").env(MARK, lease.mark()).current_dir("/").spawn().unwrap();
+        let has_mark =
+            || matches!(process::environment_entry(service.id().cast_signed(), MARK.as_bytes()), Ok(Some(_)));
+        wait_until("its environment", has_mark).await;
+
+        let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
+
+        assert_eq!(service.try_wait().unwrap(), None);
+        service.kill().unwrap();
+        service.wait().unwrap();
+        assert_clean(&bench, &receipt);
+        let named = format!("bystander=1 [sleep({})]", service.id());
+        assert!(step(&receipt, "strays").evidence.contains(&named), "{receipt:#?}");
+    }
 }
 
 /// Waits until an orphan has been reparented. It stays the child of a killed supervisor until the supervisor's last
@@ -146,58 +163,6 @@ async fn wait_until_reparented(supervisor: process::Id, orphan: process::Pid) {
     wait_until("the last of the supervisor", is_left).await;
 }
 
-/// Kills a job and its supervisor, so that the job's daemon becomes an orphan.
-async fn orphan(lease: &LeasePaths, daemon: process::Pid) {
-    // The job may start before its supervisor has recorded it.
-    wait_until("the job to be on record", || supervisor::supervisor_record(lease).unwrap().unwrap().main.is_some())
-        .await;
-    let record = supervisor::supervisor_record(lease).unwrap().unwrap();
-    process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
-    process::signal(record.main.unwrap(), rustix::process::Signal::KILL, true).unwrap();
-    wait_until("the family's end", || {
-        !process::is_alive(record.supervisor) && !process::is_alive(record.main.unwrap())
-    })
-    .await;
-    wait_until_reparented(record.supervisor, daemon).await;
-}
-
-#[tokio::test]
-async fn unmarked_stray_is_found_by_its_working_directory() {
-    let bench = TestHost::uncontained(&["cgroup"]);
-    let lease = bench.start(7, "env -i setsid sh -c 'exec sleep 1000 > log' & echo $! > daemon; sleep 1000").await;
-    let daemon = wait_for_sleeping_pid(&lease.work().join("daemon")).await;
-    orphan(&lease, daemon).await;
-    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
-    assert!(!is_alive(daemon));
-    let strays = step(&receipt, "strays");
-    assert!(strays.evidence.contains("stray-by-cwd=1"), "{receipt:#?}");
-    assert_eq!(
-        (strays.outcome(), strays.left),
-        (Outcome::Failed, 1),
-        "the step must fail, since other strays may exist: {strays:#?}"
-    );
-}
-
-/// Scans skip processes whose environment they have already read. This must not hide the processes of a later job.
-#[tokio::test]
-async fn marked_stray_is_found_after_earlier_clean_runs() {
-    let bench = TestHost::uncontained(&["cgroup"]);
-    for run in [2, 4] {
-        assert_clean(&bench, &clean(&bench, run, &plan(&BASIC_STEPS)).await);
-    }
-    let pid = bench.outside.join("pid");
-    let script =
-        format!("cd /; setsid sleep 1000 < /dev/null > /dev/null 2>&1 & echo $! > {}; exec sleep 1000", pid.display());
-    let lease = bench.start(7, &script).await;
-    let daemon = wait_for_sleeping_pid(&pid).await;
-    orphan(&lease, daemon).await;
-    let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
-    assert!(!is_alive(daemon));
-    assert!(step(&receipt, "strays").evidence.contains("stray-by-mark=1"), "{receipt:#?}");
-}
-
-/// The orphans of a killed supervisor cannot be identified, because this process does not adopt them, just like a
-/// restarted agent.
 #[tokio::test]
 async fn cleaning_fails_if_a_killed_supervisor_may_have_left_orphans() {
     let bench = TestHost::uncontained(&["cgroup"]);
@@ -224,9 +189,65 @@ async fn cleaning_fails_if_a_killed_supervisor_may_have_left_orphans() {
     }
 
     process::kill_pid(orphan);
-    // Remove the lease directory, as an operator would after inspecting the worker.
-    std::fs::remove_dir_all(lease.folder()).unwrap();
+    crate::processes::accept_lost_boundaries(&bench.roots).unwrap();
     assert_clean(&bench, &clean(&bench, 10, &plan(&BASIC_STEPS)).await);
+}
+
+#[tokio::test]
+async fn resuming_a_worker_accepts_only_the_lost_boundaries_that_were_reported() {
+    let bench = TestHost::uncontained(&["cgroup"]);
+    let lease = bench.start(7, "rm ../lease.*; kill -9 $PPID").await;
+    let is_killed = || bench.roots.subreapers().unwrap().iter().any(|record| !process::is_alive(record.id));
+    wait_until("the supervisor's end", is_killed).await;
+
+    crate::processes::accept_lost_boundaries(&bench.roots).unwrap();
+    assert_eq!(step(&clean(&bench, 8, &plan(&BASIC_STEPS)).await, "strays").outcome(), Outcome::Failed);
+    assert!(lease.work().exists());
+
+    crate::processes::accept_lost_boundaries(&bench.roots).unwrap();
+    assert_clean(&bench, &clean(&bench, 9, &plan(&BASIC_STEPS)).await);
+}
+
+#[tokio::test]
+async fn lost_boundary_fails_a_plan_without_a_strays_step() {
+    let bench = TestHost::uncontained(&["cgroup"]);
+    bench.start(7, "kill -9 $PPID").await;
+    let is_killed = || bench.roots.subreapers().unwrap().iter().any(|record| !process::is_alive(record.id));
+    wait_until("the supervisor's end", is_killed).await;
+
+    let receipt = clean(&bench, 8, &plan(&[("stop", Kind::Stop), ("files", Kind::Files)])).await;
+    assert_eq!(step(&receipt, "stop").outcome(), Outcome::Failed, "{receipt:#?}");
+}
+
+#[tokio::test]
+async fn hook_that_kills_its_subreaper_keeps_the_worker_out_of_service() {
+    let bench = TestHost::uncontained(&["cgroup"]);
+    let mut with_hook = plan(&[]);
+    with_hook.steps = vec![hook("rude", "kill -9 $PPID", Duration::from_secs(30))];
+    assert_eq!(clean(&bench, 1, &with_hook).await.steps[0].outcome(), Outcome::Failed);
+
+    let receipt = clean(&bench, 2, &plan(&BASIC_STEPS)).await;
+    assert!(step(&receipt, "strays").evidence.contains("killed-supervisor"), "{receipt:#?}");
+}
+
+#[tokio::test]
+async fn hook_leaves_no_daemon_that_has_cleared_its_environment() {
+    for bench in TestHost::with_and_without_cgroups() {
+        // The script has no `#!` line, and signals its own process group.
+        let (program, pid) = (bench.outside.join("hook"), bench.outside.join("pid"));
+        let daemon = format!("env -i setsid sh -c 'sleep 1000 & echo $! > {}' & wait", pid.display());
+        std::fs::write(bench.outside.join("text"), format!("{daemon}; trap '' USR1; kill -USR1 0; exit 3")).unwrap();
+        std::fs::set_permissions(bench.outside.join("text"), std::fs::Permissions::from_mode(0o755)).unwrap();
+        crate::host::fixtures::copy_program(bench.outside.join("text").to_str().unwrap(), &program);
+        let mut plan = plan(&[]);
+        plan.steps = vec![Step { command: vec![program.display().to_string()], ..hook("h", "", TEST_TIMEOUT) }];
+
+        let receipt = clean(&bench, 1, &plan).await;
+
+        assert_eq!(receipt.steps[0].evidence.lines().next(), Some("exit status: 3; left-behind=1"));
+        assert!(!is_alive(wait_for_pid_file(&pid).await));
+        assert!(bench.roots.subreapers().unwrap().is_empty());
+    }
 }
 
 /// A supervisor that exited normally, or that the agent itself had to kill, is not reported as having left unknown
@@ -244,8 +265,7 @@ async fn supervisor_without_orphans_does_not_fail_cleaning() {
     assert_clean(&bench, &clean(&bench, 10, &plan(&BASIC_STEPS)).await);
 }
 
-/// A lease cannot be closed to new commands while its directory is locked. The lock holder may be a job, or a
-/// supervisor that was suspended before it recorded its job.
+/// A lease cannot be closed to new commands while its directory is locked.
 #[tokio::test]
 async fn kills_a_process_that_keeps_the_lease_directory_locked() {
     let bench = TestHost::uncontained(&["cgroup"]);
@@ -256,14 +276,17 @@ async fn kills_a_process_that_keeps_the_lease_directory_locked() {
     assert!(!is_alive(job));
     assert!(step(&receipt, "stop").evidence.contains("kept-locked=1 [lease 7]"), "{receipt:#?}");
 
+    // A process outside the job keeps the step from succeeding, but is left alone.
     let lease = bench.start(9, "true").await;
     wait_for_exit(&lease).await;
-    let mut unrecorded = std::process::Command::new("flock");
-    unrecorded.arg(lease.folder()).args(["sleep", "1000"]).env(MARK, lease.mark()).current_dir("/");
-    let mut unrecorded = unrecorded.spawn().unwrap();
+    let mut outsider = std::process::Command::new("flock");
+    outsider.arg(lease.folder()).arg("cat").stdin(std::process::Stdio::piped()).env(MARK, lease.mark());
+    let mut outsider = outsider.spawn().unwrap();
     wait_until("the lock", || !supervisor::close_lease(&lease).unwrap()).await;
-    assert_clean(&bench, &clean(&bench, 10, &plan(&BASIC_STEPS)).await);
-    assert!(!unrecorded.wait().unwrap().success());
+    let mut plan = plan(&BASIC_STEPS);
+    plan.steps[0].timeout = Some(duration_to_proto(Duration::from_secs(2)));
+    assert_eq!(step(&clean(&bench, 10, &plan).await, "stop").outcome(), Outcome::TimedOut);
+    assert!(outsider.wait().unwrap().success());
 }
 
 #[tokio::test]
@@ -338,7 +361,7 @@ async fn fork_chain_is_killed_or_reported() {
     let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
     let count = || std::fs::metadata(&hops).map_or(0, |file| file.len());
     wait_until("the chain", || count() > 100).await;
-    // Once the supervisor is dead, the chain is reparented to init, and only its environment mark ties it to the lease.
+    // Once the supervisor is dead, the chain is reparented to init, and has no boundary.
     process::signal(record.supervisor, rustix::process::Signal::KILL, true).unwrap();
     wait_until("the supervisor's end", || !process::is_alive(record.supervisor)).await;
     let mut plan = plan(&BASIC_STEPS);

@@ -104,13 +104,17 @@ fn stop_without_grace(
     processes::stop(scope, Duration::ZERO, control, tally)
 }
 
+fn kill_remaining(scope: &ProcessSearchScope, control: &StepControl, tally: &mut StepTally) -> Result<(), StepError> {
+    processes::kill_remaining_processes(scope, None, control, tally)
+}
+
 #[tokio::test]
 async fn stray_that_appears_in_every_scan_is_killed_with_its_user() {
     let Some(bench) = with_dedicated_user() else { return };
     let uid = bench.roots.uid().unwrap();
     let mut stray = std::process::Command::new("sleep").arg("60").uid(uid).gid(uid).current_dir("/").spawn().unwrap();
 
-    let result = run_step_whose_signals_miss(&bench, 8, TEST_TIMEOUT, processes::kill_stray_processes);
+    let result = run_step_whose_signals_miss(&bench, 8, TEST_TIMEOUT, kill_remaining);
 
     // The signal is only a fallback, which also shows whether the step had killed the process.
     rustix::process::kill_process(rustix::process::Pid::from_child(&stray), Signal::TERM).unwrap();
@@ -137,12 +141,13 @@ async fn user_is_not_killed_while_a_newer_lease_exists() {
         let new = bench.start(9, "echo started; exec sleep 60").await;
         wait_until("the jobs' start", || [&old, &new].iter().all(|lease| output(lease) == "started\n")).await;
 
-        let timeout = Duration::from_millis(500);
-        let stopped = run_step_whose_signals_miss(&bench, 8, timeout, stop_without_grace);
-        assert!(matches!(stopped, Err(StepError::TimedOut)), "{stopped:?}");
-        // This step succeeds if the old job has a namespace, which ends with its supervisor.
-        let swept = run_step_whose_signals_miss(&bench, 8, timeout, processes::kill_stray_processes);
-        assert!(matches!(swept, Ok(()) | Err(StepError::TimedOut)), "{swept:?}");
+        // The old job can only be killed through its PID namespace, if it has one.
+        let has_namespaces = bench.roots.host().capabilities().namespaces;
+        let timeout = if has_namespaces { TEST_TIMEOUT } else { Duration::from_millis(500) };
+        for step in [stop_without_grace, kill_remaining] {
+            let result = run_step_whose_signals_miss(&bench, 8, timeout, step);
+            assert!(if has_namespaces { result.is_ok() } else { matches!(result, Err(StepError::TimedOut)) });
+        }
 
         assert!(matches!(supervisor::execution_state(&new).unwrap(), ExecutionState::Running { .. }));
     }
@@ -153,13 +158,15 @@ async fn cleaning_stops_a_job_whose_fork_chain_changes_its_session() {
     let chain = r#"perl -MPOSIX -e '$SIG{TERM} = "IGNORE"; $| = 1;
         while (time < $^T + 100) { exit if fork; setsid; print "started\n" if ++$hops == 10 }'"#;
 
-    for bench in hosts_without_cgroups().into_iter().chain(contained()) {
+    let without_user = [TestHost::uncontained(&["cgroup"]), TestHost::without(&["cgroup", "own-uid"])];
+    for bench in hosts_without_cgroups().into_iter().chain(contained()).chain(without_user) {
         let lease = bench.start(7, &format!("{chain}; exec sleep 100")).await;
         wait_until("the chain's start", || output(&lease) == "started\n").await;
 
         let receipt = cleanup::clean_for_test(&bench.roots, 8).await;
 
         assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
-        assert!(process::is_unused_user(bench.roots.uid().unwrap()));
+        assert!(bench.roots.uid().is_none_or(process::is_unused_user));
+        assert!(receipt.steps.iter().all(|step| !step.evidence.contains("supervisors-killed")), "{receipt:#?}");
     }
 }

@@ -120,6 +120,7 @@ impl Executions {
         let stop_grace = Duration::from_millis(assigned.stop_grace);
         let spec = JobSpec {
             time_limit: timeout.map(|timeout| TimeLimit { timeout, stop_grace }),
+            stop_grace,
             root: root.map_err(|error| internal_error(&error))?,
             digest,
             terminal: request.terminal.map(terminal_size_from_proto),

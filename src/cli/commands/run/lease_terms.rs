@@ -80,7 +80,7 @@ impl LeaseTerms {
         if grace > limits::MIN_GRACE_PERIOD {
             let grace = humantime::format_duration(grace);
             print_note(format_args!(
-                "remuda: the pool's lease.stop_grace gives the job {grace} to end; a second signal ends it now"
+                "remuda: the pool's lease.stop_grace gives the job {grace} to end; a second signal stops waiting"
             ));
         }
         sleep_until(began + grace).await;
