@@ -296,6 +296,13 @@ impl WorkerPaths {
         self.uid
     }
 
+    /// Returns a number that differs from those of this agent's other workers, and most likely from those of other
+    /// agents on the host.
+    pub(crate) fn number_on_host(&self) -> u32 {
+        let position = self.host.job_defaults().worker_position(&self.worker);
+        self.uid.unwrap_or_else(|| id_ranges::hash(&self.host.record.instance) / 2 + position)
+    }
+
     /// Returns the worker's labels and annotations.
     pub(crate) fn metadata(&self) -> WorkerMetadata {
         self.host.job_defaults().metadata(&self.worker)

@@ -72,6 +72,7 @@ mod order;
 mod out_of_memory;
 mod package_managers;
 mod pumps;
+mod sccache;
 mod search_path;
 mod serve;
 mod spare;

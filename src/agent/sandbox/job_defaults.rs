@@ -108,6 +108,11 @@ impl JobDefaults {
         self.about.get(worker_short_name(worker)).cloned().unwrap_or_default()
     }
 
+    /// Returns the number of configured workers whose names come before this one's.
+    pub(crate) fn worker_position(&self, worker: &str) -> u32 {
+        self.workers.keys().map(|name| u32::from(name.as_str() < worker_short_name(worker))).sum()
+    }
+
     /// Returns the configured environment variables for the jobs of a worker (`pools/{pool}/workers/{worker}`).
     pub(crate) fn env(&self, worker: &str) -> BTreeMap<String, String> {
         let own = self.workers.get(worker_short_name(worker)).map(|(env, _)| env.clone()).unwrap_or_default();

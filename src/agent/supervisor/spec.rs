@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     JobSpec, TerminalSize, TimeLimit, VISITOR_PROCESS_ENV_VARIABLE, accessible_search_path, commands, package_managers,
-    terminal,
+    sccache, terminal,
 };
 use crate::config::is_reserved_variable;
 use crate::host::{LeasePaths, MARK, ShortPaths, WorkerPaths, job_access, outcome_file};
@@ -351,6 +351,12 @@ fn build_job_environment(
     let image = root.and_then(|root| root.image.as_ref());
     let given = configured_environment(roots, image).into_iter().chain(job.env.clone());
     env.extend(given.filter(|(name, _)| !is_reserved_variable(name)));
+    match root {
+        None => sccache::set_server_address(&mut env, roots, &paths.run),
+        // Every user of a fresh root can write to its /tmp.
+        Some(root) if !root.network.is_own => sccache::set_server_address(&mut env, roots, &paths.tmp),
+        Some(_) => {}
+    }
     if job.terminal.is_some()
         && let Some(name) = env.get("TERM").and_then(|name| terminal::fallback_term(name, &paths.home, root))
     {

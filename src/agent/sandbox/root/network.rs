@@ -42,7 +42,7 @@ const TUN_DEVICE: &str = "/dev/net/tun";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NetworkConfig {
     /// Whether the job has a private network instead of the host's.
-    pub(super) is_own: bool,
+    pub(crate) is_own: bool,
     /// A host interface that has an IPv4 route. Without this or IPv6, the root only has a loopback interface.
     interface: Option<String>,
     has_ipv6: bool,
