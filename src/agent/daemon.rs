@@ -128,6 +128,12 @@ impl Agent {
 
         let machine = state_dir.machine(&machine_id())?;
         let host = open_host(config, launcher)?;
+        if config.commands && !host.capabilities().own_uid && !host.capabilities().namespaces {
+            tracing::warn!(
+                "jobs run as the agent's user and without namespaces, so they are not isolated from each other or from \
+                 that user's files and processes; files that they leave in /tmp are reported but not removed"
+            );
+        }
         interrupted_runs::kill_surviving_hooks(config, &state_dir, &host).await?;
         let boot_id = crate::os::process::boot_id().context("cannot read this host's boot id")?;
         let stop = CancellationToken::new();

@@ -412,12 +412,6 @@ impl WorkerPaths {
         format!("{}/{}/{token}", self.host.record.instance, self.name)
     }
 
-    /// Returns the `NAME=value` prefix by which the job processes of all this agent's workers are recognized. It
-    /// matches the [`MARK`] variable in their environments.
-    pub(crate) fn agent_process_marker_prefix(&self) -> Vec<u8> {
-        format!("{MARK}={}/", self.host.record.instance).into_bytes()
-    }
-
     /// Returns the `NAME=value` prefix by which the processes of this worker's jobs and cleaning runs are recognized.
     /// It matches the [`MARK`] variable in their environments.
     pub(crate) fn process_marker_prefix(&self) -> Vec<u8> {

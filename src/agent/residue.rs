@@ -12,7 +12,6 @@ mod attribution;
 pub mod baseline;
 mod daemons;
 mod disk;
-mod exited_units;
 mod file_list;
 mod guarded;
 pub(crate) mod installed;

@@ -52,6 +52,8 @@ impl AgentSetup {
 pub(crate) enum Expected {
     /// The worker becomes Available, and the observer finds no leftovers.
     Cleaned,
+    /// The worker becomes Available although the leftovers remain, and its receipt contains this text.
+    Reported(&'static str),
     /// The worker goes to Maintenance.
     Maintenance {
         /// The expected Maintenance reason code.
@@ -97,7 +99,7 @@ pub(crate) struct Kind {
     pub(crate) configure_pool: fn(&mut v1::PoolSpec),
     /// Whether to run a no-op job first, so that the agent records a clean baseline under this kind's cleaning plan.
     pub(crate) needs_warmup: bool,
-    /// The shell script that repairs the host, as an operator would, once the worker is in Maintenance.
+    /// The shell script that repairs the host, as an operator would, if the leftovers remain.
     pub(crate) repair_script: &'static str,
     /// Whether a thread outside the job keeps swapping a symlink to the guarded directory into the work directory while
     /// the agent deletes it.

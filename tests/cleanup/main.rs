@@ -13,10 +13,10 @@
 //!
 //! A kind passes if its worker is Available and the host looks as it did before the job, or if the worker is in
 //! Maintenance for the expected reason and its receipt names the leftovers. A worker must never be Available while
-//! leftovers remain.
+//! leftovers remain, except for an uncontained job's temporary files, which its receipt must name.
 //!
 //! ```text
-//!   make test-integration             a sample of the kinds, as root
+//!   make test-integration             a sample of the kinds, as root and as a user without namespaces
 //!   make test-cleanup                 every kind, on every agent
 //!   make test-cleanup KIND=symlink    only the kinds whose name contains "symlink"
 //!   make test-cleanup AGENT=fresh     only on that agent
@@ -48,12 +48,12 @@ fn sample_of_dirty_jobs_has_the_expected_results() {
         let sample_trials = |setup| {
             catalog::all()
                 .into_iter()
-                .filter(move |kind| kind.in_sample && (kind.runs_on(setup) || kind.setups != [AgentSetup::Fresh]))
+                .filter(move |kind| kind.in_sample && kind.runs_on(setup))
                 .map(move |kind| (setup, kind))
         };
         // Test fresh roots first. Their agent builds a trial root at startup, which a trial on another setup would
         // mistake for a leftover.
-        let trials = [AgentSetup::Fresh, AgentSetup::Strong].into_iter().flat_map(sample_trials);
+        let trials = [AgentSetup::Fresh, AgentSetup::Strong, AgentSetup::BareUser].into_iter().flat_map(sample_trials);
         run(&trials.collect::<Vec<_>>()).map(drop)
     });
 }

@@ -45,6 +45,8 @@ pub(crate) struct Contained {
 pub(crate) enum Verdict {
     /// The worker is Available, and there are no leftovers.
     Cleaned,
+    /// The worker is Available, and its receipt names the leftovers.
+    Reported,
     /// The worker is in Maintenance, as expected. The fields are the reason code and an explanation of why no agent
     /// could clean it.
     Maintenance(&'static str, &'static str),
@@ -58,6 +60,7 @@ impl fmt::Display for Verdict {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Verdict::Cleaned => to.write_str("cleaned"),
+            Verdict::Reported => to.write_str("reported"),
             Verdict::Maintenance(reason, why) => write!(to, "in Maintenance: {reason}; {why}"),
             Verdict::Refused(what) => write!(to, "cleaned; the job may not {what}"),
             Verdict::Skipped(why) => write!(to, "skipped: {why}"),
@@ -135,6 +138,8 @@ pub(crate) async fn trial(cluster: &mut TestCluster, setup: AgentSetup, kind: &K
     }
     if let Verdict::Maintenance(..) = verdict {
         repair(cluster, setup, kind, &worker).await?;
+    } else if verdict == Verdict::Reported {
+        isolation::run_shell(kind.repair_script)?;
     }
     // The agent may accept a new baseline after a repair, but the observer still expects the original snapshot.
     wait_until_clean(cluster, &before).await.context("afterwards")?;
@@ -223,6 +228,10 @@ async fn check_result(
     worker: &v1::Worker,
 ) -> Result<Verdict> {
     match worker.state() {
+        State::Available if let Expected::Reported(text) = kind.expected => {
+            ensure!(evidence(returned).contains(text), "the receipt lacks {text:?}: {}", evidence(returned));
+            Ok(Verdict::Reported)
+        }
         State::Available => {
             wait_until_clean(cluster, before)
                 .await

@@ -1,6 +1,6 @@
 //! Determines which other services and sessions were active on the host while a job ran.
 //!
-//! The kernel accounts CPU time per cgroup. A cgroup that has used none since before the job cannot have left a file or
+//! The kernel accounts CPU time per cgroup. A cgroup that has used none since before the job cannot have
 //! started a container. An idle `sshd` is therefore ruled out, and the change can be attributed to the job with
 //! confidence.
 //!
@@ -23,11 +23,9 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use super::exited_units::ExitedUnitsCpuTime;
-use super::units::{RunningUnit, UnitKind, UnitPaths, unit_containing_process};
+use super::units::{RunningUnit, UnitKind, UnitPaths};
 use super::{daemons, unit_files};
 use crate::host::WorkerPaths;
-use crate::os::process::Pid;
 use crate::os::{process, record};
 
 /// The directory in which systemd records when each timer last fired, even if its service has since exited.
@@ -40,7 +38,6 @@ const UPDATE_SERVICES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-
 struct UnitCpuTimes {
     boot_id: String,
     used: BTreeMap<String, Option<u64>>,
-    ended: ExitedUnitsCpuTime,
     /// The time of the measurement.
     at: SystemTime,
 }
@@ -50,7 +47,6 @@ struct UnitCpuTimes {
 #[derive(Debug, Default)]
 pub(super) struct HostActivity {
     units: BTreeMap<String, RunningUnit>,
-    ended: ExitedUnitsCpuTime,
     before: Option<UnitCpuTimes>,
 }
 
@@ -58,7 +54,7 @@ pub(super) struct HostActivity {
 pub(super) fn record_cpu_times(worker_paths: &WorkerPaths) -> io::Result<()> {
     let now = HostActivity::now()?;
     let used = now.units.into_iter().map(|(name, unit)| (name, unit.used)).collect();
-    let recorded = UnitCpuTimes { boot_id: process::boot_id()?, used, ended: now.ended, at: SystemTime::now() };
+    let recorded = UnitCpuTimes { boot_id: process::boot_id()?, used, at: SystemTime::now() };
     // The record is meaningless after a reboot, so it need not be synced.
     record::write_unsynced(&record_path(worker_paths), &recorded)
 }
@@ -87,7 +83,7 @@ impl HostActivity {
 
     fn now() -> io::Result<Self> {
         let Some(directories) = UnitPaths::of_host()? else { return Ok(Self::default()) };
-        Ok(Self { units: directories.units()?, ended: directories.exited_cpu_time(), before: None })
+        Ok(Self { units: directories.units()?, before: None })
     }
 
     /// Returns the systemd units that a job may have started: containers, transient units, and services installed
@@ -143,18 +139,6 @@ impl HostActivity {
         before.used.keys().cloned().chain(timer_stamp_directory).filter(|name| is_update(name)).collect()
     }
 
-    /// Returns `true` if any service or user program has exited since the job started.
-    pub(super) fn has_any_unit_exited(&self) -> bool {
-        self.before.as_ref().is_some_and(|before| self.ended.has_grown_since(before.ended))
-    }
-
-    /// Returns `true` if this process is in a systemd unit that was idle during the job. Services that only act on
-    /// other programs' requests, such as systemd's own, always count as idle.
-    pub(super) fn was_idle(&self, pid: Pid) -> bool {
-        let unit = unit_containing_process(pid, &self.units).and_then(|name| self.units.get_key_value(&name));
-        unit.is_some_and(|(name, unit)| acts_only_on_request(name) || !self.was_active(name, unit))
-    }
-
     fn was_active(&self, name: &str, unit: &RunningUnit) -> bool {
         let before = self.before.as_ref().and_then(|before| before.used.get(name)).copied().flatten();
         unit.used.is_none() || unit.used != before
@@ -197,34 +181,27 @@ fn record_path(worker_paths: &WorkerPaths) -> PathBuf {
 
 #[cfg(test)]
 impl HostActivity {
-    /// Creates a test value for a host that has been idle since a job started. If `ended` is set, one service has
-    /// exited in that time.
-    pub(super) fn for_test(ended: bool) -> Self {
-        let before = UnitCpuTimes {
-            boot_id: String::new(),
-            used: BTreeMap::new(),
-            ended: ExitedUnitsCpuTime::default(),
-            at: SystemTime::now(),
-        };
-        let ended = if ended { ExitedUnitsCpuTime::for_test(1) } else { ExitedUnitsCpuTime::default() };
-        Self { units: BTreeMap::new(), ended, before: Some(before) }
+    /// Creates a test value for a host that has been idle since a job started.
+    pub(super) fn for_test() -> Self {
+        let before = UnitCpuTimes { boot_id: String::new(), used: BTreeMap::new(), at: SystemTime::now() };
+        Self { units: BTreeMap::new(), before: Some(before) }
     }
 
     /// Returns the activity of an otherwise idle host with one new, active login session.
     pub(super) fn with_session_for_test(name: &str) -> Self {
         let session = RunningUnit { kind: UnitKind::Session, used: Some(1) };
-        Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::for_test(false) }
+        Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::for_test() }
     }
 
     /// Returns the activity of a host that is updating its packages and running this service and this container.
     pub(super) fn during_update_for_test(service: &str, container: &str) -> Self {
         let units = [(service, UnitKind::Service), (container, UnitKind::Requested)];
         let units = units.map(|(name, kind)| (name.to_owned(), RunningUnit { kind, used: Some(1) }));
-        let idle = Self::for_test(false);
+        let idle = Self::for_test();
         // List the service as already running, because a newly started one could have started the container.
         let used = ["system.slice/apt-daily-upgrade.service", service].map(|name| (name.to_owned(), Some(1)));
         let before = idle.before.map(|before| UnitCpuTimes { used: used.into(), ..before });
-        Self { units: units.into(), before, ..Self::default() }
+        Self { units: units.into(), before }
     }
 }
 
@@ -246,8 +223,8 @@ mod tests {
     fn activity(now: &[(&str, UnitKind, u64)], before: &[(&str, u64)]) -> HostActivity {
         let used = before.iter().map(|(name, used)| ((*name).to_owned(), Some(*used))).collect();
         let at = SystemTime::now() - Duration::from_secs(60);
-        let before = UnitCpuTimes { boot_id: String::new(), used, ended: ExitedUnitsCpuTime::default(), at };
-        HostActivity { units: units(now), before: Some(before), ended: ExitedUnitsCpuTime::default() }
+        let before = UnitCpuTimes { boot_id: String::new(), used, at };
+        HostActivity { units: units(now), before: Some(before) }
     }
 
     #[test]
@@ -342,7 +319,6 @@ mod tests {
         record_cpu_times(&bench.roots).unwrap();
         let activity = HostActivity::since_job_start(&bench.roots).unwrap();
         assert!(activity.before.is_some() && has_cpu_time_record(&bench.roots).unwrap());
-        assert!(!activity.was_idle(rustix::process::getpid().as_raw_nonzero().get()), "this process is not in a unit");
         fs::write(record_path(&bench.roots), "{}").unwrap();
         assert!(
             HostActivity::since_job_start(&bench.roots).unwrap().before.is_none(),

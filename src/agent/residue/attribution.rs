@@ -5,15 +5,15 @@
 //! unless someone else could have created it too:
 //!
 //! * Anything may come from another worker's job, which is checked at its own return.
-//! * Temporary files may come from any program that ran as the agent's user, even one that has exited. User programs
-//!   and host services leave such files constantly, and blaming jobs for them would take every worker out of service.
+//! * Temporary files may come from any program of the agent's user, and harmless commands such as `java -version` leave
+//!   them. They are only reported. A pool that cares about a path can guard it.
 //! * Containers and units may come from logged-in users, or from services that started on their own during the job.
 //! * Services, unit files and cron scripts may come from the host's automatic package updates.
 //!
 //! ```text
 //!   in use by a live process                                 ignored
 //!   another worker's lease is open                           unattributed
-//!   a temporary file, and others were active                 unattributed
+//!   a temporary file                                         unattributed
 //!   a container or unit that others may have started         unattributed
 //!   a service, unit file or timer, and the host was updated  unattributed
 //!   anything else                                            residue
@@ -25,9 +25,8 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashSet};
-use std::os::unix::fs::MetadataExt;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use super::activity::HostActivity;
 use super::snapshot::{HostSnapshot, SnapshotDifference};
@@ -60,19 +59,15 @@ pub(crate) fn attribute_changes(
 ) -> io::Result<ChangeAttribution> {
     // If the activity cannot be read, no service counts as idle or as having started anything.
     let activity = || HostActivity::since_job_start(worker_paths).unwrap_or_default();
-    let has_programs = |activity: &HostActivity| user_has_other_programs(worker_paths, activity).unwrap_or(false);
-    attribute_with_activity(worker_paths, found, baseline_of, activity, has_programs)
+    attribute_with_activity(worker_paths, found, baseline_of, activity)
 }
 
-/// Separates the changes that this worker's jobs made to the host from those that someone else may have made. Unlike
-/// [`attribute_changes`], it learns about the host through two callbacks, which are called lazily. `activity` returns
-/// what else ran during the job, and `has_programs` says whether other programs may have left temporary files.
+/// Works like [`attribute_changes`]. `activity` returns what else ran during the job, and is only called if needed.
 fn attribute_with_activity(
     worker_paths: &WorkerPaths,
     found: Vec<SnapshotDifference>,
     baseline_of: BaselineLookup,
     activity: impl FnOnce() -> HostActivity,
-    has_programs: impl FnOnce(&HostActivity) -> bool,
 ) -> io::Result<ChangeAttribution> {
     let (doubtful, mut residue): (Vec<_>, Vec<_>) =
         found.into_iter().partition(SnapshotDifference::may_be_caused_by_others);
@@ -83,7 +78,6 @@ fn attribute_with_activity(
     let in_use = items_in_use(&doubtful)?;
     let busy_workers = busy_workers(worker_paths, baseline_of)?;
     let activity = LazyCell::new(activity);
-    let others_were_active = LazyCell::new(|| activity.has_any_unit_exited() || has_programs(&activity));
 
     let mut unattributed = Vec::new();
     let mut others = BTreeSet::new();
@@ -100,19 +94,21 @@ fn attribute_with_activity(
         };
 
         let is_ambiguous = busy_workers.iter().any(|rival| rival.may_have_caused(&difference))
-            || difference.subject == snapshot::ACTIVE_USERS_CATEGORY
-            || (difference.subject == snapshot::TEMP_FILES_CATEGORY && *others_were_active)
+            || is_only_reported(&difference)
             || !suspects.is_empty();
         others.extend(suspects);
         if is_ambiguous { unattributed.push(difference) } else { residue.push(difference) }
     }
 
-    let left = residue
-        .iter()
-        .chain(&unattributed)
-        .any(|left| left.may_be_caused_by_others() && left.subject != snapshot::ACTIVE_USERS_CATEGORY);
+    let left =
+        residue.iter().chain(&unattributed).any(|left| left.may_be_caused_by_others() && !is_only_reported(left));
     let shared = left && !worker_paths.host().other_workers(worker_paths.worker())?.is_empty();
     Ok(ChangeAttribution { residue, unattributed, shared, others: others.into_iter().collect() })
+}
+
+/// Returns `true` for a change that never keeps a worker out of service.
+fn is_only_reported(difference: &SnapshotDifference) -> bool {
+    [snapshot::ACTIVE_USERS_CATEGORY, snapshot::TEMP_FILES_CATEGORY].contains(&difference.subject.as_str())
 }
 
 /// Another of this agent's workers whose job has not been cleaned up yet.
@@ -178,42 +174,9 @@ fn items_in_use(found: &[SnapshotDifference]) -> io::Result<HashSet<String>> {
     Ok(in_use)
 }
 
-/// Returns `true` if a program other than the agent and its jobs may have left temporary files as the agent's user.
-/// Such a program shares the host's temporary directories and has been active since the job started.
-fn user_has_other_programs(worker_paths: &WorkerPaths, activity: &HostActivity) -> io::Result<bool> {
-    let me = rustix::process::geteuid().as_raw();
-    let all = process::all()?.processes;
-    let ancestors = process::ancestors_in(&all);
-    let program = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
-    let own = program(Path::new("/proc/self/exe"));
-    // Other workers' jobs are checked at their own returns.
-    let mark = worker_paths.agent_process_marker_prefix();
-    let is_job = |pid: process::Pid| matches!(process::environment_entry(pid, &mark), Ok(Some(_)));
-    Ok(all.iter().any(|process| {
-        let pid = process.id.pid;
-        process.is_alive()
-            && !ancestors.contains(&pid)
-            && process::has_user(pid, me).unwrap_or(false)
-            && program(Path::new(&format!("/proc/{pid}/exe"))) != own
-            && !is_job(pid)
-            && !activity.was_idle(pid)
-            && shares_temp_directory(pid)
-    }))
-}
-
-/// Returns `true` if a process shares one of the host's temporary directories. Services may have private ones.
-fn shares_temp_directory(pid: process::Pid) -> bool {
-    let file_id = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
-    shared_directories::TEMP_DIRECTORIES.iter().any(|shared| {
-        let own = file_id(Path::new(shared));
-        let theirs = file_id(Path::new(&format!("/proc/{pid}/root{shared}")));
-        // If we cannot see the process's directories, assume that they are the host's.
-        own.is_some() && theirs.is_none_or(|theirs| own == Some(theirs))
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -235,23 +198,17 @@ mod tests {
         assert_eq!(items_in_use(&found).unwrap(), HashSet::from([thing("open")]));
     }
 
-    #[test]
-    fn own_process_shares_the_host_temp_directory() {
-        assert!(shares_temp_directory(rustix::process::getpid().as_raw_nonzero().get()));
-    }
-
     fn difference(subject: &str, thing: impl Into<String>) -> SnapshotDifference {
         SnapshotDifference { subject: subject.to_owned(), thing: thing.into() }
     }
 
-    /// Attributes one change on a host with the given activity and no other running programs.
+    /// Attributes one change on a host with the given activity.
     fn attribute_one(
         worker_paths: &WorkerPaths,
         found: SnapshotDifference,
         activity: HostActivity,
     ) -> ChangeAttribution {
-        attribute_with_activity(worker_paths, vec![found], baseline::stored_host_snapshot, || activity, |_| false)
-            .unwrap()
+        attribute_with_activity(worker_paths, vec![found], baseline::stored_host_snapshot, || activity).unwrap()
     }
 
     #[test]
@@ -260,13 +217,13 @@ mod tests {
         let ordered = "user.slice/user-0.slice/user@0.service/run-u1.service";
         let attribute_one =
             |activity| attribute_one(&bench.roots, difference(snapshot::SYSTEMD_UNITS_CATEGORY, ordered), activity);
-        assert_eq!(attribute_one(HostActivity::for_test(false)).residue.len(), 1);
+        assert_eq!(attribute_one(HostActivity::for_test()).residue.len(), 1);
         let people = "user.slice/user-0.slice/session-1.scope";
         let found = attribute_one(HostActivity::with_session_for_test(people));
         assert_eq!((found.unattributed.len(), &found.others[..]), (1, &[people.to_owned()][..]));
         let other = bench.roots.host().roots("pools/ci/workers/w-2").unwrap();
         crate::supervisor::write_spec_for_test(&other.lease(7), &[]);
-        let found = attribute_one(HostActivity::for_test(false));
+        let found = attribute_one(HostActivity::for_test());
         assert!(found.residue.is_empty() && found.unattributed.len() == 1 && found.shared, "{found:?}");
     }
 
@@ -293,20 +250,15 @@ mod tests {
     }
 
     #[test]
-    fn temporary_files_may_be_those_of_a_service_that_has_ended() {
+    fn temporary_files_are_only_reported() {
         let bench = TestHost::uncontained(&["cgroup"]);
         let left =
             || difference(snapshot::TEMP_FILES_CATEGORY, format!("/tmp/remuda-not-there-{} of 0", std::process::id()));
-        assert_eq!(
-            attribute_one(&bench.roots, left(), HostActivity::for_test(false)).residue,
-            [left()],
-            "nobody else was there"
-        );
-        let found = attribute_one(&bench.roots, left(), HostActivity::for_test(true));
+        let found = attribute_one(&bench.roots, left(), HostActivity::for_test());
         assert!(found.residue.is_empty() && found.unattributed == [left()], "{found:?}");
         // Only a job has a reason to leave these behind.
         for subject in [snapshot::SHARED_MEMORY_CATEGORY, snapshot::SYSTEMD_UNIT_FILES_CATEGORY] {
-            let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), HostActivity::for_test(true));
+            let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), HostActivity::for_test());
             assert_eq!(found.residue.len(), 1, "{subject}");
         }
     }

@@ -61,8 +61,14 @@ fn summarize_directory(directory: &Path) -> io::Result<String> {
     let mut entries = 0_u64;
     let mut bytes = 0_u64;
     let mut pending: Vec<PathBuf> = vec![directory.to_path_buf()];
-    while let Some(directory) = pending.pop() {
-        for entry in fs::read_dir(&directory)? {
+    while let Some(next) = pending.pop() {
+        let listed = match fs::read_dir(&next) {
+            // A shared directory such as /tmp contains those of other users, which count as one entry each.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && next != directory => continue,
+            listed => listed?,
+        };
+
+        for entry in listed {
             let entry = entry?;
             let status = match entry.metadata() {
                 Ok(status) => status,

@@ -21,7 +21,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::exited_units::ExitedUnitsCpuTime;
 use crate::os::cgroup::Cgroup;
 use crate::os::{cgroup, mounts};
 
@@ -79,19 +78,6 @@ impl UnitPaths {
         let mount = mounts::read()?.into_iter().find(|mount| mount.kind == b"cgroup2");
         let own = cgroup::own_cgroup();
         Ok(mount.map(|mount| Self { groups: mount.point, run: PathBuf::from("/run"), own, uid }))
-    }
-
-    /// Returns the CPU time used by systemd units that have exited. If the agent runs as root, this covers all services
-    /// and user programs. Otherwise it covers only those of the agent's user.
-    pub(super) fn exited_cpu_time(&self) -> ExitedUnitsCpuTime {
-        let slices = match self.uid {
-            0 => vec!["system.slice".to_owned(), "user.slice".to_owned()],
-            uid => vec![format!("user.slice/user-{uid}.slice")],
-        };
-        slices
-            .iter()
-            .map(|slice| ExitedUnitsCpuTime::in_slice(&self.groups.join(slice)))
-            .fold(ExitedUnitsCpuTime::default(), ExitedUnitsCpuTime::plus)
     }
 
     /// Lists all running systemd units and containers, keyed by cgroup path.
@@ -170,17 +156,8 @@ pub(super) fn container_id(name: &str) -> Option<&str> {
     id.bytes().all(|byte| byte.is_ascii_hexdigit()).then_some(id)
 }
 
-/// Returns the name of the unit among `units` that contains this process.
-pub(crate) fn unit_containing_process(
-    pid: crate::os::process::Pid,
-    units: &BTreeMap<String, RunningUnit>,
-) -> Option<String> {
-    let group = cgroup::cgroup_of(pid)?;
-    group.ancestors().map(mounts::shown).find(|group| units.contains_key(group))
-}
-
 /// Returns the CPU time used by every process that was ever in a cgroup, in microseconds.
-pub(super) fn cpu_time_micros(group: &Path) -> Option<u64> {
+fn cpu_time_micros(group: &Path) -> Option<u64> {
     cgroup::cpu_time(group)?.as_micros().try_into().ok()
 }
 
@@ -239,10 +216,7 @@ mod tests {
     fn does_not_list_the_agents_own_unit() {
         let Some(paths) = UnitPaths::of_host().unwrap() else { return crate::host::fixtures::skip("no cgroup v2") };
         let units = paths.units().unwrap();
-        assert_eq!(
-            unit_containing_process(rustix::process::getpid().as_raw_nonzero().get(), &units),
-            None,
-            "{units:?}"
-        );
+        let own = cgroup::own_cgroup().unwrap_or_default();
+        assert!(own.ancestors().all(|group| !units.contains_key(&mounts::shown(group))), "{units:?}");
     }
 }

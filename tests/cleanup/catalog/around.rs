@@ -138,6 +138,21 @@ pub(super) const KINDS: &[Kind] = &[
         ..WITH_BASELINE
     },
     Kind {
+        name: "file-in-a-guarded-tmp",
+        script: r#"
+            echo x > /tmp/dirt || refused "write to /tmp"
+            dirty"#,
+        observed_as: "/tmp/dirt",
+        configure_pool: |spec| {
+            let rules = v1::BaselineRules { guarded: vec!["/tmp".to_owned()], ..Default::default() };
+            spec.cleaning.get_or_insert_default().baseline = Some(rules);
+        },
+        expected: cleaning_failed("guarded=1 [/tmp is folder of ", GUARDED),
+        setups: &[AgentSetup::Bare, AgentSetup::BareUser],
+        repair_script: "rm /tmp/dirt",
+        ..WITH_BASELINE
+    },
+    Kind {
         name: "memory-by-name-of-nobodys-own",
         script: r#"
             echo x > /dev/shm/dirt || refused "write to /dev/shm"
@@ -215,7 +230,7 @@ pub(super) const KINDS: &[Kind] = &[
             for place in /tmp /var/tmp /dev/shm; do echo x > $place/dirt || refused "write to $place"; done
             dirty"#,
         observed_as: "/var/tmp/dirt",
-        expected: cleaning_failed("temporary=2 [/tmp/dirt", OWNER_UNKNOWN),
+        expected: cleaning_failed("memory=1 [/dev/shm/dirt", OWNER_UNKNOWN),
         setups: &[AgentSetup::Bare],
         repair_script: "rm /tmp/dirt /var/tmp/dirt /dev/shm/dirt",
         ..CLEANED

@@ -62,8 +62,9 @@ pub(super) const KINDS: &[Kind] = &[
             mkdir -p /tmp/dirt/d && echo x > /tmp/dirt/d/f && chmod 000 /tmp/dirt || refused "write to /tmp"
             dirty"#,
         observed_as: "/tmp/dirt",
-        expected_uncontained: cleaning_failed("temporary=1 [/tmp/dirt"),
+        expected_uncontained: Some(Expected::Reported("unattributed=1 [temporary /tmp/dirt")),
         repair_script: "rm -r /tmp/dirt",
+        in_sample: true,
         ..CLEANED
     },
     Kind {
@@ -73,7 +74,7 @@ pub(super) const KINDS: &[Kind] = &[
             dirty"#,
         // For a contained job, `/var/tmp` is the lease's `var-tmp` directory.
         observed_as: "tmp/dirt",
-        expected_uncontained: cleaning_failed("temporary=1 [/var/tmp/dirt"),
+        expected_uncontained: Some(Expected::Reported("unattributed=1 [temporary /var/tmp/dirt")),
         repair_script: "rm /var/tmp/dirt",
         ..CLEANED
     },
