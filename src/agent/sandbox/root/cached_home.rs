@@ -44,10 +44,13 @@ pub(super) fn remove_overrides(lease: &Path, template_home: &Path) -> io::Result
     fs::create_dir_all(lease.join(UNFINISHED_DIRECTORY))?;
     let open = |path: &Path| rustix::fs::openat(CWD, path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let template = open(template_home)?;
+    let cached = open(&lease.join("home"))?;
+    copy_owner_and_mode(&template, &cached)?;
+
     // With an empty template there is nothing to override, so the size of the caches does not delay the job.
     if !list_entries(&template)?.is_empty() {
         let removed = open(&lease.join(UNFINISHED_DIRECTORY))?;
-        visit_directory(&open(&lease.join("home"))?, Some(&template), &removed, 0)?;
+        visit_directory(&cached, Some(&template), &removed, 0)?;
     }
     fs::rename(lease.join(UNFINISHED_DIRECTORY), lease.join(FINISHED_DIRECTORY))
 }
@@ -107,13 +110,18 @@ fn visit_subdirectory(
             Ok(()) | Err(Errno::NODATA) => {}
             Err(error) => return Err(error.into()),
         }
-        let wanted = rustix::fs::fstat(template)?;
-        rustix::fs::fchown(&cached, Some(Uid::from_raw(wanted.st_uid)), Some(Gid::from_raw(wanted.st_gid)))?;
-        rustix::fs::fchmod(&cached, Mode::from_raw_mode(wanted.st_mode))?;
+        copy_owner_and_mode(template, &cached)?;
     }
 
     visit_directory(&cached, template.as_ref(), removed, depth + 1)?;
     Ok(true)
+}
+
+/// Gives a cached directory the owner and mode of the template's, because an overlay shows those of its upper layer.
+fn copy_owner_and_mode(template: &OwnedFd, cached: &OwnedFd) -> io::Result<()> {
+    let wanted = rustix::fs::fstat(template)?;
+    rustix::fs::fchown(cached, Some(Uid::from_raw(wanted.st_uid)), Some(Gid::from_raw(wanted.st_gid)))?;
+    Ok(rustix::fs::fchmod(cached, Mode::from_raw_mode(wanted.st_mode))?)
 }
 
 pub(super) fn open_subdirectory(parent: impl AsFd, name: impl rustix::path::Arg) -> rustix::io::Result<OwnedFd> {

@@ -31,3 +31,15 @@ mkdir -p ~/host/repository; touch ~/host/repository/precious
 job "ln -s $HOME/host ~/.m2; ln -s $HOME/host ~/.npm" --job-label job-key=links; job 'ls -A ~' --job-label job-key=links
 ls ~/host/repository
 #> precious
+
+## the home directory has the template's mode, with and without caches
+for mode in 755 700; do
+  set_root "root.prepare=['sh', '-c', 'echo tool > /root/tool; chmod 644 /root/tool; chmod $mode /root']"
+  for flag in --wait-clean --job-label=job-key=modes; do
+    remuda run --wait 20s $flag -- sh -c 'echo $(stat -c %a /root) $(su joe -c "cat /root/tool" 2> /dev/null)'
+  done
+done
+#> 755 tool
+#> 755 tool
+#> 700
+#> 700
