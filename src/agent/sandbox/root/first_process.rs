@@ -176,7 +176,8 @@ fn set_up_system_files(spec: &RootSpec) -> io::Result<()> {
     rustix::system::sethostname(spec.host_name.as_bytes())?;
 
     for point in [HOME_DIRECTORY, WORK_DIRECTORY].map(Path::new) {
-        if spec.image.is_some() || open_mount_point(point).is_err() {
+        // An image's link at /work is always replaced, because the project would hide its target.
+        if (spec.image.is_some() && point == Path::new(WORK_DIRECTORY)) || open_mount_point(point).is_err() {
             remove_non_directory(point).context(point.display())?;
         }
     }

@@ -18,3 +18,9 @@ set_root root.from=$HOME/linked; job "$inspect" --job-label job-key=k
 system ~/ostree; rmdir ~/ostree/root; mkdir ~/ostree/var/roothome; touch ~/ostree/var/roothome/.profile
 ln -s var/roothome ~/ostree/root; set_root root.from=$HOME/ostree; job 'ls -A /root/' --job-label job-key=k
 #> .profile
+
+# So does one within an image, with and without caches.
+push ostree:1 base 'file var/roothome/.profile x; symlink root var/roothome'
+in_image $OPEN/ostree:1 'ls -A ~/'; in_image $OPEN/ostree:1 'ls -A ~/' --job-label job-key=k
+#> .profile
+#> .profile
