@@ -182,6 +182,8 @@ impl Host {
         let roots = self.paths_for_worker(worker.into())?;
         if lock_ignoring_poison(&self.served_workers).insert(Arc::clone(&roots.worker)) {
             self.record_operator_mounts(&roots.folder())?;
+            // Do this before the first cleaning run, because a pool may guard /etc/passwd.
+            roots.name_user_on_host(None);
         }
         roots.create_directories()?;
         Ok(roots)

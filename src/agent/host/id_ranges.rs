@@ -28,6 +28,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::sandbox::user_names;
+
 /// The size of a user ID range that the agent picks itself. It is about four times the maximum number of workers.
 const AUTOMATIC_RANGE_SIZE: u32 = 1 << 12;
 /// The size of a user ID range that starts at the `uids_from` setting.
@@ -196,7 +198,10 @@ fn assigned_ids() -> io::Result<Vec<Range<u64>>> {
     ];
     let mut found = Vec::new();
     for (file, fields, count) in files {
-        found.extend(parse_id_ranges(&read(file)?, fields, count));
+        // An agent's claim covers the users that it has named.
+        let text = read(file)?;
+        let lines: Vec<&str> = text.lines().filter(|line| !user_names::is_job_entry(line)).collect();
+        found.extend(parse_id_ranges(&lines.join("\n"), fields, count));
     }
     Ok(found)
 }

@@ -9,6 +9,7 @@
 //! <state>/l/<tag>  ──> workers/<pool.worker>/leases        HOME=<state>/l/<tag>/<epoch>/home
 //! <state>/t/<tag>  ──> workers/<pool.worker>/tmp           TMPDIR=<state>/t/<tag>/<epoch>
 //! leases/c-<cache> ──> <epoch>                             HOME=<state>/l/<tag>/c-<cache>/home, if the job has a cache
+//! <state>/l/<user> ──> the current job's HOME              the home in /etc/passwd, if the host has no namespaces
 //! ```
 //!
 //! The fixed paths are the same for every job on every host. Compilers embed the working directory in their output, so
@@ -36,7 +37,7 @@ use std::{fs, io};
 use remuda_daemon::files;
 
 use super::{LeasePaths, WorkerPaths};
-use crate::sandbox;
+use crate::sandbox::{self, user_names};
 
 /// The parent of the fixed paths at which jobs see their directories. On the host, they are empty mount points.
 const FIXED_PATHS_DIR: &str = "/run/remuda";
@@ -190,6 +191,23 @@ impl LeasePaths {
 }
 
 impl WorkerPaths {
+    /// Names the worker's dedicated user in the host's /etc/passwd if the host refuses to create the namespaces in which
+    /// a job would get its own copy. The entry's home directory is a link, which is pointed at `home`.
+    pub(crate) fn name_user_on_host(&self, home: Option<&Path>) {
+        let lacks_namespaces = self.host.switches.allows("namespaces") && !self.host.capabilities().namespaces;
+        let Some(uid) = self.uid.filter(|_| lacks_namespaces) else { return };
+        let link = self.host.state.join("l").join(user_names::user_name(Some(uid)));
+
+        let linked = home.map_or(Ok(()), |home| {
+            let _ = fs::remove_file(&link);
+            symlink(home, &link)
+        });
+        if let Err(error) = linked.and_then(|()| user_names::add_user_to_host(uid, &link)) {
+            let worker = self.worker();
+            tracing::warn!(worker, %error, "cannot add the jobs' user to /etc/passwd, so programs such as ssh will fail");
+        }
+    }
+
     /// Returns `true` if the worker's jobs have their own namespaces and user, and no supplementary groups.
     ///
     /// A group such as `docker` would let them pass paths to a daemon, which resolves them on the host.

@@ -1,6 +1,6 @@
 //! Allocates a dedicated user ID for each worker from a range that nothing else on the host uses.
 //!
-//! The IDs have no user names. The agent picks a free range (see `id_ranges`) and claims it in a directory that all
+//! The agent picks a free range (see `id_ranges`) and claims it in a directory that all
 //! agents on the host share. A claim stays valid as long as the agent's own record agrees with it, even while the agent
 //! is not running, because its jobs may have left files behind.
 //!
@@ -18,7 +18,8 @@
 //!
 //! # Invariants
 //!
-//! * No ID in a claimed range appears in /etc/passwd, /etc/group, /etc/subuid, /etc/subgid or another agent's range.
+//! * No ID in a claimed range appears in /etc/passwd, /etc/group, /etc/subuid, /etc/subgid or another agent's range,
+//!   except under the name that an agent has given it.
 //! * No two workers of an agent ever share an ID.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! Gives a job's user a name, because programs such as `whoami`, `ssh` and `git` fail for a uid without one.
 //!
-//! The host's /etc/passwd and /etc/group are not changed. In its mount namespace, a job sees in-memory copies with one
-//! extra line, made when the job starts.
+//! In its mount namespace, a job sees in-memory copies of /etc/passwd and /etc/group with one extra line, made when the
+//! job starts. If the agent cannot create namespaces, as in a container, it adds that line to the files themselves.
 //!
 //! # Invariants
 //!
@@ -35,25 +35,10 @@ fn agent_user_name() -> String {
 /// Writes copies of the user and group databases, with this user added, to `directory`. Returns pairs of the original's
 /// path and the copy's. A database that the host lacks is skipped.
 pub(super) fn write_user_databases(directory: &Path, uid: u32, home: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
-    // A field cannot contain the file's separator characters.
-    let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
-    let name = user_name(Some(uid));
-
     let mut copies = Vec::new();
     for (table, copy) in USER_DATABASES {
-        let line = match copy {
-            "passwd" => format!("{name}:x:{uid}:{uid}:Remuda job:{home}:{LOGIN_SHELL}\n"),
-            _ => format!("{name}:x:{uid}:\n"),
-        };
-        let mut text = match fs::read(table) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(error),
-        };
-        if text.last().is_some_and(|last| *last != b'\n') {
-            text.push(b'\n');
-        }
-        text.extend(line.into_bytes());
+        let Some(mut text) = read_database(table)? else { continue };
+        text.extend(line_to_append(&text, &entry(copy, uid, home)).into_bytes());
 
         let copy = directory.join(copy);
         let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&copy)?;
@@ -63,4 +48,48 @@ pub(super) fn write_user_databases(directory: &Path, uid: u32, home: &Path) -> i
         copies.push((fs::canonicalize(table)?, copy));
     }
     Ok(copies)
+}
+
+/// Adds this user to the host's own user and group databases, unless it is there already.
+pub(crate) fn add_user_to_host(uid: u32, home: &Path) -> io::Result<()> {
+    let name = format!("{}:", user_name(Some(uid)));
+    for (table, kind) in USER_DATABASES {
+        let Some(text) = read_database(table)? else { continue };
+        if !text.split(|byte| *byte == b'\n').any(|line| line.starts_with(name.as_bytes())) {
+            let line = line_to_append(&text, &entry(kind, uid, home));
+            fs::OpenOptions::new().append(true).open(table)?.write_all(line.as_bytes())?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `true` if this line of /etc/passwd or /etc/group names the user of a job.
+pub(crate) fn is_job_entry(line: &str) -> bool {
+    let mut fields = line.split(':');
+    let (name, id) = (fields.next(), fields.nth(1).and_then(|id| id.parse().ok()));
+    id.is_some() && name == Some(&user_name(id))
+}
+
+fn read_database(table: &str) -> io::Result<Option<Vec<u8>>> {
+    match fs::read(table) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        text => text.map(Some),
+    }
+}
+
+/// Formats the entry of a job's user for the database of this kind, which is `passwd` or `group`.
+fn entry(kind: &str, uid: u32, home: &Path) -> String {
+    // A field cannot contain the file's separator characters.
+    let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
+    let name = user_name(Some(uid));
+    match kind {
+        "passwd" => format!("{name}:x:{uid}:{uid}:Remuda job:{home}:{LOGIN_SHELL}"),
+        _ => format!("{name}:x:{uid}:"),
+    }
+}
+
+/// Returns what must be appended to `text` to give it `entry` as its last line.
+fn line_to_append(text: &[u8], entry: &str) -> String {
+    let separator = if text.last().is_some_and(|last| *last != b'\n') { "\n" } else { "" };
+    format!("{separator}{entry}\n")
 }

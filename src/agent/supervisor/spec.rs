@@ -421,6 +421,7 @@ pub(super) fn create_job_directories(
 
     let shown = [own.to_vec(), chown_extra_directories(lease.roots(), directories, uid)?].concat();
     let paths = lease.short_paths_for_cache(cache);
+    lease.roots().name_user_on_host(Some(&paths.home));
     let view = host.capabilities().namespaces.then(|| FilesystemView {
         hidden: host.state().to_path_buf(),
         shown,
