@@ -128,7 +128,10 @@ impl Entry<'_> {
                 (Step::Fail, to, Some(audit))
             }
             None | Some((TargetState::Ready, ..)) if excused => {
-                let wait = self.spec(id).maintenance.retry_after.min(limits::OUTAGE_RETRY_INTERVAL);
+                let is_only_this_host = self.state.is_host_at_fault(&id.pool, &reason)
+                    && !self.state.fails_on_most_workers(&id.pool, &reason);
+                let wait = self.spec(id).maintenance.retry_after;
+                let wait = if is_only_this_host { wait } else { wait.min(limits::OUTAGE_RETRY_INTERVAL) };
                 let retry_at = Some(self.now() + wait);
                 let state = Maintenance { reason, retry_at, audit: None, lost_at: None, given_up: None };
                 (Step::Fail, WorkerState::Maintenance(Box::new(state)), None)

@@ -12,7 +12,7 @@ use super::entry::Entry;
 
 impl Entry<'_> {
     /// Records that a worker is about to enter Maintenance for `reason`. Returns `true` if the failure appears to be
-    /// pool-wide and therefore does not count against the worker.
+    /// the pool's or the host's and therefore does not count against the worker.
     pub(super) fn record_failed_check(&mut self, id: &WorkerId, reason: &MaintenanceReason) -> bool {
         let previous = self.state.set_failed_check(id, None);
         let Some(cause) = outage_cause(reason).filter(|_| self.has_feature_level(limits::AVAILABILITY_LEVEL)) else {
@@ -24,7 +24,8 @@ impl Entry<'_> {
         // The row comes first, because this worker may be the one that completes the majority.
         self.state.set_failed_check(id, Some(FailedCheck { cause: cause.clone(), at: self.now(), excused: false }));
         let previous_failure = previous.filter(|previous| previous.cause == cause).map(|previous| previous.at);
-        let excused = self.state.is_excused(&id.pool, &cause, previous_failure);
+        let excused =
+            self.state.is_excused(&id.pool, &cause, previous_failure) || self.state.is_host_at_fault(&id.pool, &cause);
         self.state.failed_checks.edit(id).expect("the row was just written").excused = excused;
         excused
     }
@@ -39,7 +40,7 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns `true` if a worker is in Maintenance because of a failure that appears to be pool-wide. Cleaning and
+    /// Returns `true` if a worker is in Maintenance because of a failure of its pool or its host. Cleaning and
     /// checking it again then does not count toward its limit on automatic retries.
     pub(super) fn is_retry_exempt_from_limit(&self, worker: &Worker) -> bool {
         let WorkerState::Maintenance(maintenance) = &worker.state else { return false };

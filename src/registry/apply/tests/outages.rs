@@ -176,7 +176,7 @@ fn repeated_outages_spend_no_retries_probation_or_flaps() {
 
 #[test]
 fn worker_failing_while_others_pass_runs_out_of_retries() {
-    for (workers, affected, fault) in [(3, 1, PROBE_FAILS), (4, 2, PROBE_FAILS), (1, 1, DISK_IS_FULL)] {
+    for (workers, affected, fault) in [(3, 1, PROBE_FAILS), (4, 2, PROBE_FAILS), (1, 1, STEP_FAILS)] {
         let mut pool = Simulation::new(probed_spec(), workers, workers);
         pool.outage(Millis::hours(3), fault, affected);
         assert_eq!(pool.given_up("w0"), Some(NoRetryReason::RetriesSpent));

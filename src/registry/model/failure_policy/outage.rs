@@ -18,6 +18,9 @@ use crate::model::worker::{MaintenanceReason, ReasonClass, Worker, WorkerState};
 use crate::store::state::State;
 use crate::time::LogTime;
 
+/// The feature level from which a threshold that a host misses does not count against its workers.
+const HOST_THRESHOLDS_LEVEL: u32 = 8;
+
 /// The check that a worker failed in its last completed cleaning. The row exists until the worker passes or is retired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FailedCheck {
@@ -26,7 +29,7 @@ pub(crate) struct FailedCheck {
     pub(crate) cause: MaintenanceReason,
     /// The time at which the worker last failed.
     pub(crate) at: LogTime,
-    /// Whether the failure was attributed to a pool-wide problem when it happened. If so, the next retry does not count
+    /// Whether the failure was attributed to the pool or the host when it happened. If so, the next retry does not count
     /// toward the worker's limit, even if the outage has ended by then.
     pub(crate) excused: bool,
 }
@@ -117,6 +120,17 @@ impl State {
         let last_pass = self.pool_checks.get(pool).and_then(|checks| checks.last_pass);
         let nobody_passed = previous_failure.is_some_and(|failed| last_pass.is_none_or(|passed| passed <= failed));
         self.fails_on_most_workers(pool, cause) || (cause.class() == ReasonClass::Probe && nobody_passed)
+    }
+
+    /// Returns `true` if a failure for this cause is the host's and passes by itself, such as a disk that a neighbor has
+    /// filled. It does not count toward the worker's retry limit, probation or flapping.
+    ///
+    /// Out-of-memory kills are not among these, because their count stays until an operator resumes the worker.
+    pub(crate) fn is_host_at_fault(&self, pool: &PoolId, cause: &MaintenanceReason) -> bool {
+        self.feature_level() >= HOST_THRESHOLDS_LEVEL
+            && cause.class() == ReasonClass::Host
+            && *cause != MaintenanceReason::OomKills
+            && self.pools.get(pool).is_some_and(|pool| pool.spec.maintenance.retries > 0)
     }
 
     /// Returns the workers to retry immediately because the pool's current outage explains their failure. Otherwise
