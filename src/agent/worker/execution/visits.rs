@@ -9,7 +9,7 @@
 //! * A visitor can access only the commands of its own visit.
 //! * A visitor's processes never outlive the agent's knowledge of the visit. A restarted agent kills all that it finds.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,6 +29,7 @@ use super::refusal::refusal_error;
 use super::{Executions, grant, run_blocking_io};
 use crate::host::LeasePaths;
 use crate::os::process;
+use crate::processes::ProcessSearchScope;
 use crate::supervisor::commands::VISITOR_COMMAND_ID_PREFIX;
 use crate::supervisor::{VISITOR_PROCESS_ENV_VARIABLE, executions, supervisor_record};
 use crate::worker::link::is_refusal;
@@ -211,9 +212,18 @@ fn kill_visitor_processes(lease: &LeasePaths, prefix: &str) -> io::Result<()> {
     let main_processes: Vec<_> =
         records.filter(|record| record.boot_id == boot).filter_map(|record| record.main).collect();
     let entry = format!("{VISITOR_PROCESS_ENV_VARIABLE}={}", visitor_process_marker(lease, prefix));
+    let scope = ProcessSearchScope { roots: lease.roots().clone(), tokens: 0..=lease.epoch() };
 
     for _ in 0..limits::MAX_KILL_SCANS {
-        let all = process::all()?.processes;
+        // A process outside the job's boundary may have been given the visitor's environment, but is not the visitor's.
+        let mut inside: HashSet<_> = scope.scan(None)?.processes.iter().map(|process| process.id.pid).collect();
+        for group in scope.groups()? {
+            inside.extend(group.processes()?);
+        }
+        let has_jobs_user = |pid| lease.roots().uid().is_some_and(|uid| process::has_user(pid, uid).unwrap_or(false));
+        let mut all = process::all()?.processes;
+        all.retain(|process| inside.contains(&process.id.pid) || has_jobs_user(process.id.pid));
+
         let is_marked = |pid| process::environment_entry(pid, entry.as_bytes()).is_ok_and(|found| found.is_some());
         let living = all.iter().filter(|process| process.is_alive());
         let found: Vec<_> =
