@@ -1,8 +1,8 @@
 //! The agent's resources on its host: a directory and a cgroup for each worker and lease, with predictable names.
 //!
-//! After a restart, the agent can find everything that a lease left behind by name: its directory, its `TMPDIR`, and its
-//! cgroup or subreaper. Cgroups are named after a random ID that is generated once per state directory, because several
-//! agents on one host may use the same worker names.
+//! After a restart, the agent can find everything that a lease left behind by name: its directory, its `TMPDIR`, and
+//! its cgroup or subreaper. Cgroups are named after a random ID that is generated once per state directory, because
+//! several agents on one host may use the same worker names.
 //!
 //! ```text
 //! <state>/host.json                          the agent's instance ID and the directory of its cgroups

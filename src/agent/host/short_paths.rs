@@ -191,8 +191,8 @@ impl LeasePaths {
 }
 
 impl WorkerPaths {
-    /// Names the worker's dedicated user in the host's /etc/passwd if the host refuses to create the namespaces in which
-    /// a job would get its own copy. The entry's home directory is a link, which is pointed at `home`.
+    /// Names the worker's dedicated user in the host's /etc/passwd if the host refuses to create the namespaces in
+    /// which a job would get its own copy. The entry's home directory is a link, which is pointed at `home`.
     pub(crate) fn name_user_on_host(&self, home: Option<&Path>) {
         let lacks_namespaces = self.host.switches.allows("namespaces") && !self.host.capabilities().namespaces;
         let Some(uid) = self.uid.filter(|_| lacks_namespaces) else { return };

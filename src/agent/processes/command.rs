@@ -1,9 +1,9 @@
 //! Runs one of a pool's hooks or probes, and kills everything that it leaves behind.
 //!
-//! The command's boundary is the cgroup of its cleaning run. On a host without cgroups it is a helper process that stays
-//! as a subreaper, and reports the command's exit status through its standard input. Once the command exits, times out
-//! or is cancelled, everything inside the boundary is killed before the result is returned. A hook therefore cannot
-//! leave a daemon, and hung probes do not accumulate.
+//! The command's boundary is the cgroup of its cleaning run. On a host without cgroups it is a helper process that
+//! stays as a subreaper, and reports the command's exit status through its standard input. Once the command exits,
+//! times out or is cancelled, everything inside the boundary is killed before the result is returned. A hook therefore
+//! cannot leave a daemon, and hung probes do not accumulate.
 //!
 //! # Invariants
 //!

@@ -1,8 +1,8 @@
 //! Records, with a marker file, that a supervisor exited normally and left no job processes behind.
 //!
 //! A supervisor exits once none of its job's processes is left, and writes the marker last. If it is gone without a
-//! marker, it was killed, and the orphans that it had adopted now have another parent. `processes::boundary` decides what
-//! that means for the worker.
+//! marker, it was killed, and the orphans that it had adopted now have another parent. `processes::boundary` decides
+//! what that means for the worker.
 //!
 //! # Invariants
 //!

@@ -1,7 +1,7 @@
 //! Gives each worker's jobs their own sccache server.
 //!
-//! An sccache client sends its paths to whichever server listens at its address, and that server compiles the files that
-//! it sees there. With the default port on a shared loopback, those would be the files of another job.
+//! An sccache client sends its paths to whichever server listens at its address, and that server compiles the files
+//! that it sees there. With the default port on a shared loopback, those would be the files of another job.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -382,8 +382,8 @@ impl Supervisor {
         self.teardown = Some(teardown);
     }
 
-    /// Delays the job's exit while a teardown outlasts the main process, which may only have been a wrapper. Returns the
-    /// time of the next check.
+    /// Delays the job's exit while a teardown outlasts the main process, which may only have been a wrapper. Returns
+    /// the time of the next check.
     fn wait_for_teardown(&self) -> Option<Instant> {
         let teardown = self.teardown.as_ref().filter(|_| self.ending.is_some())?;
         let is_running = !teardown.time_left().is_zero() && teardown.has_live_recipient();

@@ -12,7 +12,7 @@
 //! | probation | successful leases since a retry | an earlier failure waits for an operator | enough leases succeed |
 //! | flapping | times in Maintenance | the worker waits for an operator | `worker resume` |
 //! | pool outage | workers that fail for one reason | the previous three limits do not apply | most workers pass |
-//! | host threshold | nothing, from feature level 8 | retries, probation and flapping do not apply | the host recovers |
+//! | host threshold (level 8) | nothing | retries, probation and flapping do not apply | the host recovers |
 //! | suspended probe (opt-in) | workers that it sent to Maintenance | its result is ignored | `pool resume-probe` |
 //! | suspect step | workers that the step sent to Maintenance | an event | the window ends |
 //!

@@ -1,4 +1,5 @@
-//! Tests the cleaning of processes that cannot be killed one by one, because each is replaced before its signal arrives.
+//! Tests the cleaning of processes that cannot be killed one by one, because each is replaced before its signal
+//! arrives.
 
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::time::Duration;

@@ -29,8 +29,8 @@ pub(crate) struct FailedCheck {
     pub(crate) cause: MaintenanceReason,
     /// The time at which the worker last failed.
     pub(crate) at: LogTime,
-    /// Whether the failure was attributed to the pool or the host when it happened. If so, the next retry does not count
-    /// toward the worker's limit, even if the outage has ended by then.
+    /// Whether the failure was attributed to the pool or the host when it happened. If so, the next retry does not
+    /// count toward the worker's limit, even if the outage has ended by then.
     pub(crate) excused: bool,
 }
 
@@ -122,8 +122,8 @@ impl State {
         self.fails_on_most_workers(pool, cause) || (cause.class() == ReasonClass::Probe && nobody_passed)
     }
 
-    /// Returns `true` if a failure for this cause is the host's and passes by itself, such as a disk that a neighbor has
-    /// filled. It does not count toward the worker's retry limit, probation or flapping.
+    /// Returns `true` if a failure for this cause is the host's and passes by itself, such as a disk that a neighbor
+    /// has filled. It does not count toward the worker's retry limit, probation or flapping.
     ///
     /// Out-of-memory kills are not among these, because their count stays until an operator resumes the worker.
     pub(crate) fn is_host_at_fault(&self, pool: &PoolId, cause: &MaintenanceReason) -> bool {
