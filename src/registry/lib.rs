@@ -40,6 +40,7 @@ pub mod violation;
 pub use model::{
     account, agent, failure_policy, group, health, host, job, lease, lineage, plan, pool, request, statistics, worker,
 };
+pub use scheduling::cache_resets::RESET_CACHES_LABEL;
 pub use scheduling::{affinity as warm, capacity, queue, selector, sharing, waiter};
 pub use store::{digest, row, state, view};
 

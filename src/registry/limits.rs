@@ -120,6 +120,9 @@ pub const RETURNS_SLACK: usize = RETURNS_MAX / 100;
 ///
 /// A key is tracked only after one of its jobs has left a worker dirty, so reaching the limit suggests an attack.
 pub const JOB_KEYS_PER_POOL_MAX: u64 = if cfg!(test) { 5 } else { 10_000 };
+/// The maximum number of job keys whose cache resets a pool remembers, which bounds the size of their row. One more
+/// resets all of the pool's caches, so that none of the forgotten ones is used again.
+pub(crate) const CACHE_RESETS_PER_POOL_MAX: usize = if cfg!(test) { 3 } else { 1_000 };
 /// The number of revisions between comparisons of the replicas' state digests.
 pub const DIGEST_MARK_REVISIONS: u64 = 10_000;
 /// The log time between comparisons of the replicas' state digests.
@@ -146,6 +149,8 @@ pub(crate) const LARGE_EXIT_STATUS_LEVEL: u32 = 7;
 pub const ACCOUNTS_LEVEL: u32 = 2;
 /// The feature level that introduces caches, the preference for workers with a job's cache, and teams for accounts.
 pub const CACHES_LEVEL: u32 = 3;
+/// The feature level from which a job can reset the caches of its job key on all workers.
+pub const CACHE_RESETS_LEVEL: u32 = 8;
 /// The feature level that introduces fresh roots, which give each job its own root file system.
 pub const ROOTS_LEVEL: u32 = 3;
 /// The feature level that introduces the job history, stopping jobs, and access to a job without holding its lease.

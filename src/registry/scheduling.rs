@@ -1,6 +1,7 @@
 //! Decides which waiting job is served next and which workers suit it. `apply` makes the resulting grants.
 
 pub mod affinity;
+pub(crate) mod cache_resets;
 pub mod capacity;
 pub(crate) mod demand;
 pub(crate) mod hosts;

@@ -59,7 +59,10 @@ pub mod raft {
 }
 
 #[doc(hidden)]
-pub use remuda_registry::limits::{EXTENSIONS_LEVEL, HOST_STATUS_LEVEL, HOSTS_LEVEL, UNREAD_RESULTS_MAX, class_limit};
+pub use remuda_registry::RESET_CACHES_LABEL;
+pub use remuda_registry::limits::{
+    CACHE_RESETS_LEVEL, EXTENSIONS_LEVEL, HOST_STATUS_LEVEL, HOSTS_LEVEL, UNREAD_RESULTS_MAX, class_limit,
+};
 pub use remuda_registry::sharing::MAKE_WAY_ACTOR;
 
 /// The encoded descriptors of `remuda.v1`, `remuda.agent.v1` and their imports, used for gRPC reflection and JSON

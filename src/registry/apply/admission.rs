@@ -64,7 +64,7 @@ impl Entry<'_> {
     /// because the cause may be on its host, as when an image cannot be pulled.
     pub(super) fn record_whether_job_started(&mut self, id: &WorkerId, labels: &Labels, outcome: Option<JobOutcome>) {
         let did_not_start = outcome == Some(JobOutcome::NotStarted) && self.has_feature_level(limits::EXTENSIONS_LEVEL);
-        if did_not_start && let Some(cache) = CacheId::for_job(self.spec(id), labels) {
+        if did_not_start && let Some(cache) = CacheId::for_job(self.state, &id.pool, self.spec(id), labels) {
             self.state.forget_cache(id, cache);
         }
 

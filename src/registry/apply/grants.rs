@@ -26,7 +26,8 @@ use crate::model::request::Record;
 use crate::model::worker::{Offer, StateKind, Step, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::scheduling::affinity::{CacheId, WARM};
+use crate::scheduling::affinity::{CacheId, WARM, cache_name};
+use crate::scheduling::cache_resets::RESET_CACHES_LABEL;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::sharing::FairShareRank;
 use crate::scheduling::waiter::{Place, QueueKey, Waiter};
@@ -68,7 +69,7 @@ impl Entry<'_> {
             let id = self.state.intern_worker_id(&WorkerId { pool: pool.clone(), name: name.clone() });
             return self.state.is_free_for(&id, selector, place).then(|| vec![id]);
         }
-        if let Some(cache) = CacheId::for_job(spec, &acquire.job_labels).filter(|_| count == 1) {
+        if let Some(cache) = CacheId::for_job(self.state, pool, spec, &acquire.job_labels).filter(|_| count == 1) {
             let warm =
                 self.state.workers_with_cache(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
             if let Some(id) = warm {
@@ -85,8 +86,14 @@ impl Entry<'_> {
         self.state.workers.stored_key_cached(id);
         let spec = self.spec(id);
         let ends_by = self.now() + spec.lease.max;
-        let cache = CacheId::for_job(spec, &holder.job_labels);
+        let resets_caches =
+            holder.job_labels.contains_key(RESET_CACHES_LABEL) && self.has_feature_level(limits::CACHE_RESETS_LEVEL);
+        let reset_name = resets_caches.then(|| cache_name(spec, &holder.job_labels)).flatten();
         let epoch = self.state.issue_fencing_token();
+        if let Some(name) = reset_name {
+            self.state.reset_caches(&id.pool, &name, epoch);
+        }
+        let cache = CacheId::for_job(self.state, &id.pool, self.spec(id), &holder.job_labels);
         let ttl = self.state.effective_lease_ttl(&id.pool, &holder.job_labels, holder.ttl);
         let first_ttl = if holder.immediate { ttl } else { bounds::CLAIM };
 

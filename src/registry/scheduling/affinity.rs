@@ -45,14 +45,15 @@ pub(crate) struct CacheId(u64);
 
 impl CacheId {
     /// Returns the ID of a job's cache, or `None` if it has none or the pool does not choose workers by cache.
-    pub(crate) fn for_job(spec: &PoolSpec, job_labels: &Labels) -> Option<Self> {
+    pub(crate) fn for_job(state: &State, pool: &PoolId, spec: &PoolSpec, job_labels: &Labels) -> Option<Self> {
         if spec.placement.policy != crate::model::pool::Policy::Warm {
             return None;
         }
         // A job's image is cached too, and the agent keeps separate caches for each image.
+        let name = state.current_cache_name(pool, spec, job_labels);
         let name = match job_labels.get(IMAGE_LABEL).filter(|_| spec.plan.allows_job_images()) {
-            Some(image) => Some(format!("{}@{image}", cache_name(spec, job_labels).unwrap_or_default())),
-            None => cache_name(spec, job_labels),
+            Some(image) => Some(format!("{}@{image}", name.unwrap_or_default())),
+            None => name,
         };
         name.map(|name| Self(xxhash_rust::xxh3::xxh3_64(name.as_bytes())))
     }

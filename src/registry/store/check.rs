@@ -47,6 +47,9 @@ impl State {
         for (pool, _) in self.activity.iter() {
             ensure(self.pools.get(pool).is_some(), || format!("unknown pool {pool} has a record of activity"))?;
         }
+        for (pool, _) in self.cache_resets.iter() {
+            ensure(self.pools.get(pool).is_some(), || format!("unknown pool {pool} has cache resets"))?;
+        }
 
         self.check_handovers()?;
         self.check_tokens_unique()?;

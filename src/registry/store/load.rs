@@ -111,6 +111,8 @@ impl StateLoader {
             load_table_row(&mut state.revoked_tokens, parts.text().map(AccountId), row)
         } else if is(Tag::Warm) {
             load_table_row(&mut state.warm, parts.worker(), row)
+        } else if is(Tag::CacheResets) {
+            load_table_row(&mut state.cache_resets, parts.text().map(PoolId), row)
         } else if is(Tag::Visit) {
             load_table_row(&mut state.visits, parts.worker(), row)
         } else if is(Tag::FormerHolder) {

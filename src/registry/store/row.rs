@@ -124,6 +124,8 @@ pub enum Table {
     Inheritance = 41,
     /// Each pool's record of the jobs and workers that have left it.
     PoolActivity = 42,
+    /// The job keys whose caches have been reset, by pool.
+    CacheResets = 43,
 }
 
 /// The stored record of a return, which is the cleaning of a worker for reuse. It is written when the return ends, and

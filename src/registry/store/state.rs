@@ -38,6 +38,7 @@ use crate::model::request::ClientRow;
 use crate::model::statistics::Statistics;
 use crate::model::worker::Worker;
 use crate::scheduling::affinity::CacheId;
+use crate::scheduling::cache_resets::CacheResets;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::sharing::Team;
 use crate::scheduling::sharing::usage::Usage;
@@ -60,7 +61,7 @@ macro_rules! each_table {
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts
             teams warm visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders
             next_annotations hosts fleets moved_resources restored_at host_statuses controllers_seen inheritances
-            activity)
+            activity cache_resets)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -97,6 +98,7 @@ pub struct State {
     pub(crate) revoked_tokens: Table<AccountId, Vec<SecretHash>>,
     /// The caches that each worker recently had, newest first.
     pub(crate) warm: Table<WorkerId, Vec<CacheId>>,
+    pub(crate) cache_resets: Table<PoolId, CacheResets>,
     /// The most recent visits (temporary access without the lease) to each worker's jobs, oldest first.
     pub(crate) visits: Table<WorkerId, Vec<Visit>>,
     /// The former lease holder that may still be using each lease-only worker (one that runs no commands). An entry
@@ -188,6 +190,7 @@ impl Default for State {
             teams: Table::new(Tag::Team),
             revoked_tokens: Table::new(Tag::RevokedTokens),
             warm: Table::new(Tag::Warm),
+            cache_resets: Table::new(Tag::CacheResets),
             visits: Table::new(Tag::Visit),
             former_holders: Table::new(Tag::FormerHolder),
             moved_resources: Table::new(Tag::MovedResources),

@@ -7,7 +7,6 @@ use remuda_registry::agent::Agent;
 use remuda_registry::command::{JobPresence, OpenSession, RunProgress, SessionDetails, WorkerDetails, WorkerPresence};
 use remuda_registry::limits::{ID_BYTES_MAX, UNREAD_RESULTS_MAX};
 use remuda_registry::outcome::Registration;
-use remuda_registry::warm::cache_name;
 use remuda_registry::worker::{RunStage, Worker, WorkerState};
 use remuda_registry::{AgentId, Command, LogTime, Millis, SessionId, State, Token, WorkerId};
 
@@ -247,7 +246,7 @@ pub fn worker_assignment_to_proto(state: &State, id: &WorkerId, now: LogTime) ->
     };
     let settings = generation.and_then(|generation| Some((generation, state.settings(&id.pool, generation)?)));
     let frozen = settings.map(|(generation, spec)| FrozenPlan { spec, generation });
-    let mut assignment = assignment_to_proto(worker, frozen, now);
+    let mut assignment = assignment_to_proto(state, worker, frozen, now);
 
     if let Some(plan) = assignment.run.as_mut().and_then(|run| run.plan.as_mut()) {
         // Below this level, a probe that never set its period may still have the former default of ten seconds.
@@ -260,7 +259,7 @@ pub fn worker_assignment_to_proto(state: &State, id: &WorkerId, now: LogTime) ->
     assignment
 }
 
-fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime) -> v1::Assignment {
+fn assignment_to_proto(state: &State, worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime) -> v1::Assignment {
     let mut made = v1::Assignment {
         worker: name::worker_name(&worker.id),
         state: worker_state_to_proto(worker.state.kind()).into(),
@@ -295,7 +294,7 @@ fn assignment_to_proto(worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: Log
                 interrupted: lease.interrupted,
                 root: frozen.and_then(|frozen| super::root::root_settings_to_proto(&frozen.spec.plan)),
                 cache: settings_with_cache
-                    .and_then(|frozen| cache_name(frozen.spec, &lease.job_labels))
+                    .and_then(|frozen| state.current_cache_name(&worker.id.pool, frozen.spec, &lease.job_labels))
                     .unwrap_or_default(),
             });
         }

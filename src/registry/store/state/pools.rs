@@ -35,6 +35,7 @@ impl State {
         self.fleets.remove(id);
         self.controllers_seen.remove(id);
         self.activity.remove(id);
+        self.cache_resets.remove(id);
         self.index.shares.remove(id);
         self.forget_usage(id);
         self.selector_cache.remove(id);

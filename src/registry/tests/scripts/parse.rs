@@ -243,10 +243,15 @@ fn acquire(args: &mut Args<'_>) -> Parsed<Command> {
         selector: selector(args.key("select")),
         name: args.key("name").map(Into::into),
         job: job.into(),
-        job_labels: [("job-key", "key"), ("team", "team"), ("image", "image")]
-            .into_iter()
-            .filter_map(|(label, positional)| Some((label.into(), args.key(positional)?.into())))
-            .collect(),
+        job_labels: [
+            ("job-key", "key"),
+            ("team", "team"),
+            ("image", "image"),
+            (remuda_registry::RESET_CACHES_LABEL, "reset"),
+        ]
+        .into_iter()
+        .filter_map(|(label, positional)| Some((label.into(), args.key(positional)?.into())))
+        .collect(),
         holder: "bob".into(),
         secret: secret(args.key("secret").unwrap_or(job)),
         ttl: args.millis("ttl")?,
