@@ -16,7 +16,7 @@ use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
-use super::files::{self, ProjectTree, SparseFileWriter, as_path, parent_of};
+use super::files::{self, ProjectTree, as_path, parent_of};
 use super::index::{ContentHash, finalize_content_hash};
 use super::merge::{Destination, Merger};
 use super::protocol_error;
@@ -31,7 +31,7 @@ pub struct Wanted {
     pub top: PathBuf,
     /// The paths and patterns to fetch, relative to `top`.
     pub paths: Vec<PathBuf>,
-    /// The time at which the job started. Local files modified since then are not replaced.
+    /// The time on this machine at which the job started. Local files modified since then are not replaced.
     pub since: SystemTime,
     /// The suffix to append to a fetched file's name, so that it does not overwrite a local file that was modified
     /// during the job.
@@ -123,31 +123,19 @@ fn receive_result(
     report: &mut Report,
 ) -> io::Result<Option<ContentHash>> {
     let path = as_path(&file.path);
-    let mut hasher = blake3::Hasher::new();
     let with_context = |error: io::Error| with_path(path, &error);
+    if crate::os::file_type(file.mode) != FileType::Symlink {
+        return files::receive(from, &files::create_file(new, file.mode).map_err(with_context)?, path);
+    }
 
-    let is_whole = if crate::os::file_type(file.mode) == FileType::Symlink {
-        let Some(target) = from.read_link_target()? else { return Ok(None) };
-        if !stays_inside_project(path, as_path(&target)) {
-            let target = shown(as_path(&target));
-            report.warn(path, format_args!("is a link to {target}, outside the project, and is left out"));
-            return Ok(None);
-        }
-
-        hasher.update(&target);
-        std::os::unix::fs::symlink(as_path(&target), new).map_err(with_context)?;
-        true
-    } else {
-        let mut written = SparseFileWriter::create(new, file.mode).map_err(with_context)?;
-        let is_whole = from.read_content(|data| {
-            hasher.update(data);
-            written.write(data).map_err(with_context)
-        })?;
-        written.end().map_err(with_context)?;
-        is_whole
-    };
-
-    Ok(is_whole.then(|| finalize_content_hash(&hasher)))
+    let Some(target) = from.read_link_target()? else { return Ok(None) };
+    if !stays_inside_project(path, as_path(&target)) {
+        let target = shown(as_path(&target));
+        report.warn(path, format_args!("is a link to {target}, outside the project, and is left out"));
+        return Ok(None);
+    }
+    std::os::unix::fs::symlink(as_path(&target), new).map_err(with_context)?;
+    Ok(Some(finalize_content_hash(blake3::Hasher::new().update(&target))))
 }
 
 /// Returns `true` if a symlink's target is inside the project. `..` is only allowed at the start of the target, where

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
-use std::io::{self, ErrorKind, Read as _, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use rustix::fs::{FileType, OFlags};
 use rustix::process::{getegid, geteuid};
 
 use super::index::{ContentHash, finalize_content_hash};
-use super::stream::SyncStreamWriter;
+use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{PATH_MAX, protocol_error};
 use crate::os::file_type;
 use crate::{is_below, limits, stage, with_path};
@@ -199,35 +199,21 @@ pub(super) fn hash_file(path: &Path, metadata: &Metadata) -> io::Result<ContentH
 
 /// Writes the entry `file` to the sync stream, followed by the contents at `path`, whose metadata is `found`. Calls
 /// `sent` with each chunk. The inner error is from reading the file, and the outer one from writing to the stream.
+///
+/// Once the stream is longer than `limit` bytes, the file is marked as incomplete and the inner error is `FileTooLarge`.
 pub(super) fn send(
     to: &mut SyncStreamWriter<impl Write>,
     file: ProjectFile,
     path: &Path,
     found: &Metadata,
-    mut sent: impl FnMut(&[u8]),
-) -> io::Result<io::Result<()>> {
-    to.add(Part::File(file))?;
-    let read = read(path, found, |data| {
-        sent(&data);
-        to.add(Part::Data(data))
-    })?;
-    to.add(Part::End(ProjectFileEnd { cut: read.is_err() }))?;
-    Ok(read)
-}
-
-/// Sends a file like [`send`], but stops and marks it as incomplete once the stream is longer than `limit` bytes. The
-/// inner error is then `FileTooLarge`.
-pub(super) fn send_with_limit(
-    to: &mut SyncStreamWriter<impl Write>,
-    file: ProjectFile,
-    path: &Path,
-    found: &Metadata,
     limit: u64,
+    mut sent: impl FnMut(&[u8]),
 ) -> io::Result<io::Result<()>> {
     to.add(Part::File(file))?;
     let mut is_over_limit = false;
     let read = read(path, found, |data| {
         is_over_limit = to.compressed_bytes_written() > limit;
+        sent(&data);
         if is_over_limit { Err(ErrorKind::FileTooLarge.into()) } else { to.add(Part::Data(data)) }
     });
     let read = if is_over_limit { read.flatten() } else { read? };
@@ -235,32 +221,26 @@ pub(super) fn send_with_limit(
     Ok(read)
 }
 
-/// A new file being written. Chunks of zeros become holes, so that a sparse image stays small.
-pub(super) struct SparseFileWriter {
-    pub(super) file: File,
-    length: u64,
-    ends_in_hole: bool,
+pub(super) fn create_file(path: &Path, mode: u32) -> io::Result<File> {
+    OpenOptions::new().write(true).create_new(true).mode(mode & 0o777).open(path)
 }
 
-impl SparseFileWriter {
-    pub(super) fn create(path: &Path, mode: u32) -> io::Result<Self> {
-        let file = OpenOptions::new().write(true).create_new(true).mode(mode & 0o777).open(path)?;
-        Ok(Self { file, length: 0, ends_in_hole: false })
-    }
-
-    pub(super) fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        static ZEROS: [u8; limits::MAX_DATA_CHUNK_BYTES] = [0; limits::MAX_DATA_CHUNK_BYTES];
-        self.ends_in_hole = *data == ZEROS;
-        if !self.ends_in_hole {
-            self.file.write_all_at(data, self.length)?;
-        }
-        self.length += data.len() as u64;
-        Ok(())
-    }
-
-    pub(super) fn end(&self) -> io::Result<()> {
-        if self.ends_in_hole { self.file.set_len(self.length) } else { Ok(()) }
-    }
+/// Writes the stream's current contents to the new file `to`, and returns their hash, or `None` if the sender marked
+/// them as incomplete. Chunks of zeros become holes, so that a sparse image stays small. Errors name the path `name`.
+pub(super) fn receive(
+    from: &mut SyncStreamReader<impl Read>,
+    to: &File,
+    name: &Path,
+) -> io::Result<Option<ContentHash>> {
+    static ZEROS: [u8; limits::MAX_DATA_CHUNK_BYTES] = [0; limits::MAX_DATA_CHUNK_BYTES];
+    let mut hasher = blake3::Hasher::new();
+    let is_whole = from.read_content(|data| {
+        let offset = hasher.count();
+        hasher.update(data);
+        let written = if *data == ZEROS { to.set_len(hasher.count()) } else { to.write_all_at(data, offset) };
+        written.map_err(|error| with_path(name, &error))
+    })?;
+    Ok(is_whole.then(|| finalize_content_hash(&hasher)))
 }
 
 /// Gives a file, symlink or directory back to this process's user and group if a job changed its owner, as a job that

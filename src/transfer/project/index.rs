@@ -57,6 +57,10 @@ impl FileStatSnapshot {
         Self { size: metadata.len(), inode: metadata.ino(), written, changed }
     }
 
+    pub(super) fn modified(&self) -> SystemTime {
+        to_system_time(self.written)
+    }
+
     /// Returns `true` if any change to the file after the time `at` is certain to alter this metadata. That is not so
     /// if the file last changed within one timestamp tick of `at`.
     fn detects_changes_after(&self, at: SystemTime) -> bool {

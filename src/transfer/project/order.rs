@@ -1,38 +1,37 @@
-//! Preserves the order of the user's edits in the modification times on the worker, so that `make` regenerates a
-//! committed file whose source was edited.
+//! Reproduces the order of modification times on the other side of a transfer, so that `make` decides as it would here.
 //!
-//! The client sends ranks instead of times, so clocks do not matter. Files that are the same as in git's `HEAD` have
-//! rank 0, because the order in which a checkout wrote them means nothing.
-//!
-//! An unchanged file is only ranked if the sync undoes a job's changes. If a job regenerated `parser.c` from an edited
-//! `parser.y`, the next sync restores the old `parser.c`, which would then look up to date.
+//! The sender gives ranks instead of times, so clocks do not matter. Times on the worker only advance, because an
+//! earlier time could hide a change from a build product that the project does not list.
 
-use std::collections::{HashMap, HashSet};
+use std::time::{Duration, SystemTime};
 
-use super::send::ListedFile;
+/// The rank of anything that `make` does not date, such as a symlink or a file in `.git`.
+pub(super) const UNRANKED: u32 = 0;
+/// The rank of files that are older than all others, but have no order among themselves.
+pub(super) const UNORDERED: u32 = 1;
+/// The distance between the times of two successive ranks on the worker.
+pub(super) const TIME_STEP: Duration = Duration::from_micros(1);
 
-/// Ranks the files with uncommitted edits by modification time, so that the worker can reproduce their order. Returns a
-/// map from a file's index in `listed` to its rank, starting at 1. Normally only the files that will be sent
-/// (`changed`) are ranked. If the sync overwrites a job's changes (`undoes_job_changes`), files newer than the oldest
-/// of those are ranked too.
-pub(super) fn rank_edited_files(
-    listed: &[ListedFile],
-    changed: &[usize],
-    undoes_job_changes: bool,
-    list_committed: impl FnOnce() -> HashSet<Vec<u8>>,
-) -> HashMap<usize, u32> {
-    let with_time = |number: usize| Some((listed[number].modified?, number));
-    let mut files: Vec<_> = changed.iter().copied().filter_map(with_time).collect();
-    if let Some(&(oldest, _)) = files.iter().min().filter(|_| undoes_job_changes) {
-        files.extend((0..listed.len()).filter_map(with_time).filter(|(time, _)| *time > oldest));
+/// Returns the rank of each time. Equal times get equal ranks, and the lowest is above [`UNORDERED`].
+pub(super) fn rank_times(times: &[Option<SystemTime>]) -> Vec<u32> {
+    let mut distinct: Vec<_> = times.iter().flatten().collect();
+    distinct.dedup();
+    distinct.sort_unstable();
+    distinct.dedup();
+    let rank = |time| UNORDERED + 1 + distinct.partition_point(|other| **other < time) as u32;
+    times.iter().map(|time| time.map_or(UNRANKED, rank)).collect()
+}
+
+/// Returns the files whose times must advance to match their ranks, each with the earliest time that does.
+pub(super) fn advance_times<F: Copy>(mut files: Vec<(u32, SystemTime, F)>) -> Vec<(F, SystemTime)> {
+    files.sort_unstable_by_key(|(rank, ..)| *rank);
+
+    let mut advanced = Vec::new();
+    let mut latest = SystemTime::UNIX_EPOCH;
+    for group in files.chunk_by(|first, second| first.0 == second.0) {
+        latest = group.iter().fold(latest + TIME_STEP, |latest, (_, time, _)| latest.max(*time));
+        let outdated = group.iter().filter(|(rank, time, _)| *rank != UNORDERED && *time < latest);
+        advanced.extend(outdated.map(|(.., file)| (*file, latest)));
     }
-    files.sort_unstable();
-    files.dedup();
-    if files.len() < 2 {
-        return HashMap::new();
-    }
-    let committed = list_committed();
-    files.retain(|(_, number)| !committed.contains(&listed[*number].file.path));
-    let ranked = files.chunk_by(|first, second| first.0 == second.0).zip(1..);
-    ranked.flat_map(|(same_time, rank)| same_time.iter().map(move |(_, number)| (*number, rank))).collect()
+    advanced
 }

@@ -2,28 +2,28 @@
 //!
 //! # Invariants
 //!
-//! * The index is written last. After an interrupted sync, the next one sees different stamps and compares contents.
-//!   It removes the files that only the journal lists.
-//! * A file's timestamp depends only on the start of the sync and on its rank, so that the order of arrival does not
-//!   trigger a rebuild.
+//! * The index lists every file that was sent, or it is blank, in which case the next sweep keeps no other file. A sync
+//!   blanks it before adding a file, and writes it at the end even if it was interrupted.
+//! * A received file's time depends only on the start of the sync and on its rank, not on the order of arrival.
 //! * A job cannot suppress the next lease's sweep, because only an index with a valid signature proves an earlier sync.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOutcome, ProjectSummary};
 use rustix::fs::{FileType, FlockOperation};
 
-use super::files::{self, ProjectTree, SparseFileWriter, as_path, is_in_git_directory, parent_of};
+use super::files::{self, ProjectTree, as_path, is_in_git_directory, parent_of};
 use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, finalize_content_hash};
-use super::journal::Journal;
+use super::order::{TIME_STEP, UNRANKED, advance_times};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{FILES_MAX, ProjectLocation, groups, protocol_error, repository, shorten_path_list, sweep};
+use crate::stage::StagingDirectory;
 use crate::{Report, is_below, with_path};
 
 /// Receives a project's files from the client, and makes the job's working directory match them.
@@ -53,10 +53,10 @@ pub(crate) fn receive(
     }
 
     let is_first_sync = !index.is_authentic || index.lease != location.lease;
+    let is_index_blank = index.id.is_empty() && location.list.symlink_metadata().is_ok();
     let mut incoming = IncomingProject {
         tree: ProjectTree::new(&location.folder),
         files: HashMap::new(),
-        journal: Journal::new(location),
         time: SystemTime::now(),
         restores_owners: is_first_sync && !offer.summary_only,
     };
@@ -73,9 +73,10 @@ pub(crate) fn receive(
         return Ok(());
     }
 
-    removed.extend(incoming.remove_unindexed_files());
     let known_removals = removed.len();
-    let done = loop {
+    let mut ranks = Vec::new();
+    let mut blank_index = Some(FileHashIndex::default());
+    let mut receive_changes = || loop {
         match from.next()? {
             Part::Query(query) => {
                 let asked: HashSet<usize> = query.groups.into_iter().map(|group| group as usize).collect();
@@ -85,49 +86,59 @@ pub(crate) fn receive(
                 to.send_now(Part::Done(ProjectDone::default()))?;
             }
             Part::Removed(path) if is_below(&path) => {
-                if incoming.files.contains_key(&path) {
-                    removed.push(path.clone());
-                }
+                removed.extend(incoming.files.contains_key(&path).then(|| path.clone()));
                 incoming.remove(&path)?;
             }
-            Part::Touched(file) => incoming.touch(&file)?,
-            Part::File(file) if incoming.files.len() <= FILES_MAX => incoming.write(file, &mut from)?,
-            Part::Done(done) if done.repositories.iter().all(|path| path.is_empty() || is_below(path)) => break done,
+            Part::Touched(file) => incoming.touch(&file.path, incoming.time_of(&file))?,
+            Part::Ranks(more) if ranks.len() <= FILES_MAX => ranks.extend(more.ranks),
+            Part::File(file) if incoming.files.len() <= FILES_MAX => {
+                let kind = files::validated_file_type(&file)?;
+                if let Some(blank) = blank_index.take_if(|_| !incoming.files.contains_key(&file.path)) {
+                    let _ = blank.save(&location.list, &key);
+                }
+                incoming.write(&file, kind, &mut from).inspect_err(|_| drop(incoming.remove(&file.path)))?;
+            }
+            Part::Done(done) if done.repositories.iter().all(|path| path.is_empty() || is_below(path)) => {
+                return incoming.restore_order(&ranks).map(|()| done);
+            }
             _ => return Err(protocol_error("received an unexpected message")),
         }
     };
 
-    let outcome = if is_first_sync {
-        sweep::remove_stray_files(&location.folder, &incoming.files, &removed, &done)?
-    } else {
-        let newly_removed = &removed[known_removals..];
-        newly_removed.iter().for_each(|path| incoming.remove_empty_directories(path));
-        incoming.warn_about_remaining_directories(newly_removed, report);
-        ProjectOutcome::default()
-    };
-    repository::refresh_indexes(&mut incoming.tree, &mut incoming.files, &done.repositories, report);
-    for path in removed.into_iter().filter(|_| !is_first_sync) {
+    let outcome = receive_changes().and_then(|done| {
+        let mut outcome = ProjectOutcome::default();
+        if is_first_sync {
+            let kept = if is_index_blank { &ProjectDone::default() } else { &done };
+            outcome = sweep::remove_stray_files(&location.folder, &incoming.files, &removed, kept)?;
+            removed.clear();
+        } else {
+            removed[known_removals..].iter().for_each(|path| incoming.remove_empty_directories(path));
+            incoming.warn_about_remaining_directories(&removed[known_removals..], report);
+        }
+        repository::refresh_indexes(&mut incoming.tree, &mut incoming.files, &done.repositories, report);
+        Ok(outcome)
+    });
+
+    for path in removed {
         incoming.files.entry(path).or_insert(FileHashEntry::REMOVED);
     }
-
-    let mut index = FileHashIndex { id: offer.id, lease: location.lease, files: incoming.files, is_authentic: true };
+    // A sweep that has not finished is left to the next sync.
+    let lease = if is_first_sync && outcome.is_err() { 0 } else { location.lease };
+    let mut index = FileHashIndex { id: offer.id, lease, files: incoming.files, is_authentic: true };
     // The job starts after this, and nothing else writes to these files.
     index.invalidate_recently_changed(SystemTime::now());
-    // Ignore errors, since a job may have put anything at this path. Without an index, everything is sent again next
-    // time.
-    if index.save(&location.list, &key).is_ok() {
-        incoming.journal.clear();
+    if outcome.is_ok() || !is_index_blank {
+        // Ignore errors, since a job may have put anything at this path.
+        let _ = index.save(&location.list, &key);
     }
-    to.send_now(Part::Outcome(outcome))
+    to.send_now(Part::Outcome(outcome?))
 }
 
 /// The state of a project while it is being received.
 struct IncomingProject {
     tree: ProjectTree,
     files: HashMap<Vec<u8>, FileHashEntry>,
-    journal: Journal,
-    /// The base modification time for received files. Files that the user has edited get slightly later times, in the
-    /// order of the edits.
+    /// The start of the sync, to which each received file's rank is added.
     time: SystemTime,
     /// Whether to restore the owner of files whose owner an earlier job has changed.
     restores_owners: bool,
@@ -199,14 +210,6 @@ impl IncomingProject {
         })
     }
 
-    /// Removes the files that an interrupted sync has added, and returns their paths.
-    fn remove_unindexed_files(&mut self) -> Vec<Vec<u8>> {
-        let mut paths = self.journal.read();
-        paths.retain(|path| !self.files.contains_key(path) && self.remove(path).is_ok());
-        self.journal.clear();
-        paths
-    }
-
     /// Deletes the directories that are left empty after the path `removed` was dropped from the project, as git does.
     /// It works upward from that path, and stops at a directory that is not empty or that the project lists explicitly.
     fn remove_empty_directories(&mut self, removed: &[u8]) {
@@ -241,20 +244,48 @@ impl IncomingProject {
         report.warn_about_each(&remaining, "is no longer in the project, but stays because a job left files in it");
     }
 
-    /// Returns the modification time to give to a received file: the base time plus `file.rank` microseconds, which
-    /// preserves the order of the user's edits.
+    /// Returns the modification time for a received file, which is later than that of any earlier job's product.
     fn time_of(&self, file: &ProjectFile) -> SystemTime {
-        self.time + Duration::from_micros(u64::from(file.rank).min(FILES_MAX as u64))
+        self.time + TIME_STEP * file.rank.min(FILES_MAX as u32)
     }
 
-    /// Gives an unchanged project file a new modification time. Does nothing if it is not a regular project file.
-    fn touch(&mut self, file: &ProjectFile) -> io::Result<()> {
-        let time = self.time_of(file);
-        let Some(known) = self.files.get_mut(&file.path) else { return Ok(()) };
-        if self.tree.metadata(&file.path)?.is_some_and(|found| found.is_file()) {
-            let touched = File::open(self.tree.path(&file.path))
-                .and_then(|opened| opened.set_modified(time).and_then(|()| opened.metadata()))
-                .map_err(|error| with_path(as_path(&file.path), &error))?;
+    /// Gives the project's files the order of `ranks`, which is sorted by path. Earlier clients send no ranks.
+    fn restore_order(&mut self, ranks: &[u32]) -> io::Result<()> {
+        if !ranks.is_empty() && ranks.len() != self.files.len() {
+            return Err(protocol_error("the ranks do not match the project's files"));
+        }
+        let mut files: Vec<_> = self.files.iter().collect();
+        files.sort_unstable_by_key(|(path, _)| *path);
+
+        // A time in the future would be passed on to all later files, so it is replaced.
+        let now = SystemTime::now();
+        let mut times = Vec::with_capacity(ranks.len());
+        let mut changes = Vec::new();
+        for ((path, known), &rank) in files.into_iter().zip(ranks).filter(|(_, rank)| **rank != UNRANKED) {
+            let stamp = known.stamp.or_else(|| Some(FileStatSnapshot::of(&self.tree.metadata(path).ok()??)));
+            let time = stamp.map_or(now, |stamp| stamp.modified());
+            changes.extend((time > now).then(|| (path.clone(), now)));
+            times.push((rank, time.min(now), path));
+        }
+
+        changes.extend(advance_times(times).into_iter().map(|(path, time)| (path.clone(), time)));
+        changes.into_iter().try_for_each(|(path, time)| self.touch(&path, time))
+    }
+
+    /// Sets the modification time of an unchanged file. Does nothing if it is not a regular project file.
+    fn touch(&mut self, path: &[u8], time: SystemTime) -> io::Result<()> {
+        let Some(known) = self.files.get_mut(path) else { return Ok(()) };
+        if self.tree.metadata(path)?.is_some_and(|found| found.is_file()) {
+            let place = self.tree.path(path);
+            let set_time =
+                || File::open(&place).and_then(|file| file.set_modified(time).and_then(|()| file.metadata()));
+            // Only a file's owner may set its time, so one that a container has written is replaced by a copy.
+            let touched = set_time().or_else(|_| {
+                let stage = StagingDirectory::create(&self.tree.path(b""), false)?;
+                fs::copy(&place, stage.0.join("new")).and_then(|_| fs::rename(stage.0.join("new"), &place))?;
+                set_time()
+            });
+            let touched = touched.map_err(|error| with_path(as_path(path), &error))?;
             known.stamp = Some(FileStatSnapshot::of(&touched));
         }
         Ok(())
@@ -282,54 +313,27 @@ impl IncomingProject {
         })
     }
 
-    fn write(&mut self, file: ProjectFile, from: &mut SyncStreamReader<impl Read>) -> io::Result<()> {
-        let kind = files::validated_file_type(&file)?;
+    /// Receives one file, symlink or directory. Removes it if the sender marks it as incomplete.
+    fn write(&mut self, file: &ProjectFile, kind: FileType, from: &mut SyncStreamReader<impl Read>) -> io::Result<()> {
         let path = &file.path;
-        if !self.files.contains_key(path) {
-            self.journal.record(path);
-        }
-
-        let mut hasher = blake3::Hasher::new();
-        let written = if kind == FileType::RegularFile {
-            self.write_content(&file, from, &mut hasher)?
+        let (hash, found) = if kind == FileType::RegularFile {
+            let new = self.create_replacing(path, |place| files::create_file(place, file.mode))?;
+            let Some(hash) = files::receive(from, &new, as_path(path))? else { return self.remove(path) };
+            // Set the permissions explicitly, regardless of the umask.
+            let found = new.set_permissions(fs::Permissions::from_mode(file.mode & 0o777));
+            let found = found.and_then(|()| new.set_modified(self.time_of(file))).and_then(|()| new.metadata());
+            (hash, Some(found.map_err(|error| with_path(as_path(path), &error))?))
         } else {
             let Some(target) = from.read_link_target()? else { return self.remove(path) };
-            hasher.update(&target);
             if kind == FileType::Symlink {
                 self.create_replacing(path, |place| std::os::unix::fs::symlink(as_path(&target), place))?;
             } else {
                 self.with_permission_retry(path, |tree| tree.create_directory(path, &files::remove_recursively))?;
             }
-            self.tree.metadata(path)?
+            (finalize_content_hash(blake3::Hasher::new().update(&target)), self.tree.metadata(path)?)
         };
-        let Some(found) = written else { return self.remove(path) };
-        self.files.insert(
-            file.path,
-            FileHashEntry { hash: finalize_content_hash(&hasher), stamp: Some(FileStatSnapshot::of(&found)) },
-        );
-        Ok(())
-    }
 
-    /// Writes a regular file and returns its metadata, or `None` if the sender marked it as incomplete.
-    fn write_content(
-        &mut self,
-        file: &ProjectFile,
-        from: &mut SyncStreamReader<impl Read>,
-        hasher: &mut blake3::Hasher,
-    ) -> io::Result<Option<Metadata>> {
-        let mut new = self.create_replacing(&file.path, |place| SparseFileWriter::create(place, file.mode))?;
-        let with_context = |error: io::Error| with_path(as_path(&file.path), &error);
-        let is_whole = from.read_content(|data| {
-            hasher.update(data);
-            new.write(data).map_err(with_context)
-        })?;
-        let finish = || {
-            new.end()?;
-            // Set the permissions explicitly, regardless of the umask.
-            new.file.set_permissions(fs::Permissions::from_mode(file.mode & 0o777))?;
-            new.file.set_modified(self.time_of(file))?;
-            new.file.metadata()
-        };
-        Ok(Some(finish().map_err(with_context)?).filter(|_| is_whole))
+        self.files.insert(path.clone(), FileHashEntry { hash, stamp: found.as_ref().map(FileStatSnapshot::of) });
+        Ok(())
     }
 }

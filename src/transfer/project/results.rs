@@ -20,6 +20,7 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
 
 use super::baseline::Baseline;
 use super::index::ContentHash;
+use super::order::rank_times;
 use super::stream::SyncStreamWriter;
 use super::{ProjectLocation, files};
 use crate::{Report, error_message, limits, pattern, stage};
@@ -55,6 +56,8 @@ pub(crate) fn send_results(
     };
     paths.iter().for_each(|path| results.add_matches(Path::new(path)));
     let mut files = results.files;
+    let ranks = rank_times(&files.iter().map(|file| file.metadata.modified().ok()).collect::<Vec<_>>());
+    files.iter_mut().zip(ranks).for_each(|(file, rank)| file.rank = rank);
 
     // Name the leftovers, so that a report from an earlier run is not mistaken for this job's.
     let was_sent = |file: &ResultFile| file.sent_hash.is_some() && file.source == location.folder.join(&file.path);
@@ -140,6 +143,7 @@ struct ResultFile {
     sent_hash: Option<ContentHash>,
     /// The time of the last change, unless the command wrote the file.
     unchanged_since: Option<SystemTime>,
+    rank: u32,
 }
 
 impl ResultFile {
@@ -150,9 +154,9 @@ impl ResultFile {
             mode: self.mode,
             hash: self.sent_hash.map(Vec::from).unwrap_or_default(),
             unchanged_since: self.unchanged_since.map(Into::into),
-            ..ProjectFile::default()
+            rank: self.rank,
         };
-        files::send_with_limit(to, file, &self.source, &self.metadata, limit)
+        files::send(to, file, &self.source, &self.metadata, limit, |_| ())
     }
 
     /// Returns `true` if this file takes at most `max_bytes` bytes when compressed. A read error is ignored here, and
@@ -287,7 +291,8 @@ impl ResultLister<'_> {
 
         let sent_hash = self.baseline.sent_hash(path);
         let unchanged_since = self.baseline.unchanged_since(path, &source, &metadata);
-        self.files.push(ResultFile { path: path.to_owned(), source, mode, metadata, sent_hash, unchanged_since });
+        let path = path.to_owned();
+        self.files.push(ResultFile { path, source, mode, metadata, sent_hash, unchanged_since, rank: 0 });
         Ok(())
     }
 }

@@ -8,12 +8,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use remuda_wire::agent::v1::project_part::Part;
-use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOffer, ProjectOutcome, ProjectQuery, ProjectSummary};
+use remuda_wire::agent::v1::{
+    ProjectDone, ProjectFile, ProjectOffer, ProjectOutcome, ProjectQuery, ProjectRanks, ProjectSummary,
+};
 
 use super::files::{self, ProjectTree, as_path, is_in_git_directory};
 use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, finalize_content_hash};
+use super::order::{UNORDERED, UNRANKED, rank_times};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
-use super::{FILES_MAX, groups, order, protocol_error};
+use super::{FILES_MAX, groups, protocol_error};
 use crate::{Report, pattern, shown, with_path};
 
 /// The number of attempts to send a file that keeps changing while it is read.
@@ -21,6 +24,8 @@ const MAX_SEND_ATTEMPTS: u32 = 3;
 /// The maximum number of warnings about individual symlinks that point outside the project. More would push the job's
 /// output off the screen.
 const MAX_LINK_WARNINGS: usize = 3;
+/// The maximum number of ranks in one message, which keeps it well below the size limit.
+const RANKS_PER_MESSAGE: usize = 100_000;
 
 /// A project on the client, ready to be sent.
 #[derive(Debug, Clone)]
@@ -33,8 +38,8 @@ pub struct Source {
     /// Further project files that are stored outside `top`, each with its location. These make up the git repositories
     /// that are prepared for the job.
     pub external: HashMap<Vec<u8>, PathBuf>,
-    /// Lists the files below a project's root that are the same as in git's `HEAD`. It is only called if the order of
-    /// modification times matters.
+    /// Lists the files below a project's root whose order is an accident of `git clone`. Those that are older than all
+    /// other files are sent without an order.
     pub list_committed: fn(&Path) -> HashSet<Vec<u8>>,
     /// An identifier that distinguishes this project from others.
     pub id: Vec<u8>,
@@ -75,13 +80,15 @@ pub struct Sent {
 }
 
 /// One of the project's files, as found on the client.
-pub(super) struct ListedFile {
-    pub(super) file: ProjectFile,
+struct ListedFile {
+    file: ProjectFile,
     size: u64,
     /// The modification time, or `None` for anything but a regular file outside `.git`.
-    pub(super) modified: Option<SystemTime>,
+    modified: Option<SystemTime>,
     /// The file's hash and the `stat` data for which it is valid, or `None` until the file has been hashed.
     known: Option<FileHashEntry>,
+    /// Whether the file disappeared before it could be sent, as an editor's temporary file might.
+    is_gone: bool,
 }
 
 /// Makes the worker's directory match the project. `planned` is called with the path and size of each file that is
@@ -103,13 +110,18 @@ pub fn send(
     to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec(), summary_only: false }))?;
     let index = index_file.as_deref().map(|file| FileHashIndex::load(file, &key)).unwrap_or_default();
     paths.extend(external.keys().cloned());
+    paths.sort();
     let mut tree = ProjectTree::with_external(&top, external);
     let mut listed = list_files(&mut tree, paths, &index, report)?;
 
     let summary = read_summary(&mut from)?;
     let (changed, removed): (Vec<_>, _) = match summary.digests.len() / groups::GROUP_DIGEST_BYTES {
-        // The worker has nothing, so send every file and hash it as it is sent.
-        0 => ((0..listed.len()).collect(), Vec::new()),
+        // The worker lists nothing, so send every file and hash it as it is sent. It may have lost only its index.
+        0 => {
+            let is_former = |path: &&Vec<u8>| listed.binary_search_by(|entry| entry.file.path.cmp(path)).is_err();
+            index.files.keys().filter(is_former).try_for_each(|path| to.add(Part::Removed(path.clone())))?;
+            ((0..listed.len()).collect(), Vec::new())
+        }
         _ => {
             hash_all_files(&mut tree, &mut listed)?;
             compare_file_lists(&listed, &summary.digests, &mut from, &mut to)?
@@ -123,21 +135,18 @@ pub fn send(
         removed: removed.iter().filter(|path| !is_in_git_directory(path)).count(),
         ..Sent::default()
     };
-    let mut ranks = order::rank_edited_files(&listed, &changed, !summary.modified.is_empty(), || list_committed(&top));
+    let ranks = rank_files(&listed, &list_committed(&top));
     removed.into_iter().try_for_each(|path| to.add(Part::Removed(path)))?;
-    for number in changed {
-        let ListedFile { file, size, known, .. } = &mut listed[number];
-        if tree.is_external(&file.path) {
-            sent.external_bytes += *size;
+    for &number in &changed {
+        let entry = &mut listed[number];
+        if tree.is_external(&entry.file.path) {
+            sent.external_bytes += entry.size;
         } else {
             sent.changed += 1;
         }
-        let rank = ranks.remove(&number).unwrap_or(0);
-        *known = send_file(&mut tree, &file.path, rank, &mut to, progress, report)?;
+        entry.known = send_file(&mut tree, entry, ranks[number], &mut to, progress, report)?;
     }
-    for (number, rank) in ranks {
-        to.add(Part::Touched(ProjectFile { rank, ..listed[number].file.clone() }))?;
-    }
+    send_order(&listed, &ranks, &changed, &mut to)?;
     to.send_now(Part::Done(ignored))?;
 
     let is_known = |entry: &ListedFile| index.files.get(&entry.file.path) == entry.known.as_ref();
@@ -151,6 +160,33 @@ pub fn send(
         sent.outcome = Some(outcome);
     }
     Ok(Sent { bytes: progress.sent.load(Ordering::Relaxed).saturating_sub(sent.external_bytes), ..sent })
+}
+
+/// Ranks the files by their modification times. The oldest ones get no order for as long as they are in `cloned`.
+fn rank_files(listed: &[ListedFile], cloned: &HashSet<Vec<u8>>) -> Vec<u32> {
+    let ranks = rank_times(&listed.iter().map(|entry| entry.modified).collect::<Vec<_>>());
+    let ordered = listed.iter().zip(&ranks).filter(|(entry, _)| !cloned.contains(&entry.file.path));
+    let first = ordered.map(|(_, rank)| *rank).filter(|rank| *rank != UNRANKED).min().unwrap_or(u32::MAX);
+    ranks.into_iter().map(|rank| if rank < first { rank.min(UNORDERED) } else { rank }).collect()
+}
+
+/// Sends the ranks of all files. Agents of release 0.5.0 ignore them, so this also names the files that must stay as
+/// new as one that was sent (`changed`, which is sorted).
+fn send_order(
+    listed: &[ListedFile],
+    ranks: &[u32],
+    changed: &[usize],
+    to: &mut SyncStreamWriter<impl Write>,
+) -> io::Result<()> {
+    let oldest = changed.iter().map(|number| ranks[*number]).filter(|rank| *rank != UNRANKED).min().unwrap_or(u32::MAX);
+    for (number, &rank) in ranks.iter().enumerate() {
+        if rank >= oldest && rank != UNORDERED && changed.binary_search(&number).is_err() {
+            to.add(Part::Touched(ProjectFile { rank, hash: Vec::new(), ..listed[number].file.clone() }))?;
+        }
+    }
+
+    let ranks: Vec<_> = listed.iter().zip(ranks).filter(|(entry, _)| !entry.is_gone).map(|(_, rank)| *rank).collect();
+    ranks.chunks(RANKS_PER_MESSAGE).try_for_each(|ranks| to.add(Part::Ranks(ProjectRanks { ranks: ranks.to_vec() })))
 }
 
 /// Asks the worker which project files were changed or removed there since the last sync, and returns those that match
@@ -233,7 +269,13 @@ fn list_files(
         let known = index.files.get(&path).filter(|known| known.stamp == Some(FileStatSnapshot::of(&found))).copied();
         let size = if found.is_file() { found.len() } else { 0 };
         let modified = found.modified().ok().filter(|_| found.is_file() && !is_in_git_directory(&path));
-        listed.push(ListedFile { file: ProjectFile { path, mode, ..ProjectFile::default() }, size, modified, known });
+        listed.push(ListedFile {
+            file: ProjectFile { path, mode, ..ProjectFile::default() },
+            size,
+            modified,
+            known,
+            is_gone: false,
+        });
     }
 
     if outside_links > MAX_LINK_WARNINGS {
@@ -301,27 +343,29 @@ fn compare_file_lists(
 /// Sends a file's current contents and returns its hash and `stat` data, or `None` if it disappeared or kept changing.
 fn send_file(
     tree: &mut ProjectTree,
-    path: &[u8],
+    entry: &mut ListedFile,
     rank: u32,
     to: &mut SyncStreamWriter<impl Write>,
     progress: &Progress,
     report: &mut Report,
 ) -> io::Result<Option<FileHashEntry>> {
+    let path = &entry.file.path[..];
     for _ in 0..MAX_SEND_ATTEMPTS {
         let now = SystemTime::now();
         let found = tree.metadata(path)?;
         let Some((found, mode)) = found.and_then(|found| git_file_mode(&found).map(|mode| (found, mode))) else {
-            // The file has disappeared, as an editor's temporary file might.
+            entry.is_gone = true;
             return to.add(Part::Removed(path.to_vec())).map(|()| None);
         };
 
         let mut hasher = blake3::Hasher::new();
         let file = ProjectFile { path: path.to_vec(), mode, rank, ..ProjectFile::default() };
-        let read = files::send(to, file, &tree.path(path), &found, |data| {
+        let read = files::send(to, file, &tree.path(path), &found, u64::MAX, |data| {
             hasher.update(data);
             progress.sent.fetch_add(data.len() as u64, Ordering::Relaxed);
         })?;
 
+        entry.is_gone = read.is_err();
         match read {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(with_path(as_path(path), &error)),
             Ok(())

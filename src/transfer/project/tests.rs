@@ -17,6 +17,7 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd, ProjectOu
 use tempfile::TempDir;
 
 use super::index::{FileHashIndex, FileStatSnapshot};
+use super::order::{UNORDERED, advance_times};
 use super::stream::SyncStreamWriter;
 use super::*;
 use crate::Report;
@@ -225,6 +226,76 @@ fn one_lease_has_one_project() {
     let refused = pair.sync_as("another", 1).unwrap_err();
     assert!(refused.to_string().contains("a different project was already uploaded"), "{refused}");
     assert_eq!(pair.sync_as("another", 2).unwrap().changed, 0);
+}
+
+#[test]
+fn worker_has_the_clients_order_of_modification_times() {
+    let names = ["a", "b", "c", "d", "e"];
+    for seed in 0..40 {
+        let pair = SyncFixture::new();
+        let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+        let file = |side: &str, name: &str| pair.path(side).join(name);
+        let times = |side| names.map(|name| file(side, name).metadata().unwrap().modified().unwrap());
+        names.iter().for_each(|name| fs::write(file("here", name), "").unwrap());
+        pair.sync();
+
+        for round in 0..6 {
+            // The few distinct times produce ties, and one of them lies in the future.
+            for side in ["here", "here", "there"] {
+                let path = file(side, names.choose(&mut random).unwrap());
+                if random.random() {
+                    fs::write(&path, format!("{side} {round}")).unwrap();
+                }
+                let seconds = *[1, 2, 3, 4_000_000_000].choose(&mut random).unwrap();
+                File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).unwrap();
+            }
+            let differs =
+                names.map(|name| fs::read(file("here", name)).unwrap() != fs::read(file("there", name)).unwrap());
+            let before = times("there");
+            let began = SystemTime::now();
+            pair.sync();
+
+            let (here, there) = (times("here"), times("there"));
+            for (first, second) in (0..names.len()).flat_map(|first| (0..first).map(move |second| (first, second))) {
+                assert_eq!(
+                    there[first].cmp(&there[second]),
+                    here[first].cmp(&here[second]),
+                    "seed {seed}, round {round}"
+                );
+            }
+            for number in 0..names.len() {
+                let earliest = if differs[number] { began } else { before[number].min(began) };
+                assert!((earliest..=SystemTime::now()).contains(&there[number]), "seed {seed}, round {round}");
+            }
+            pair.sync();
+            assert_eq!(times("there"), there, "seed {seed}, round {round}");
+        }
+    }
+}
+
+#[test]
+fn times_advance_no_further_than_their_order_requires() {
+    let at = |micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros);
+    let files = [(UNORDERED, 10, "a"), (UNORDERED, 20, "b"), (2, 5, "c"), (3, 50, "d"), (3, 30, "e"), (4, 90, "f")];
+    let advanced = advance_times(files.map(|(rank, time, name)| (rank, at(time), name)).into());
+    assert_eq!(advanced, [("c", at(21)), ("e", at(50))]);
+}
+
+#[test]
+fn a_blank_or_damaged_index_keeps_no_ignored_file() {
+    for is_blank in [false, true] {
+        let pair = SyncFixture::new();
+        fs::write(pair.path("here/secret"), "").unwrap();
+        pair.sync();
+        match is_blank {
+            true => FileHashIndex::default().save(&pair.path("list"), &[7; 32]).unwrap(),
+            false => fs::write(pair.path("list"), "damaged").unwrap(),
+        }
+        fs::remove_file(pair.path("index")).unwrap();
+        fs::write(pair.path("here/.gitignore"), "secret").unwrap();
+        pair.sync();
+        assert!(!pair.path("there/secret").exists());
+    }
 }
 
 /// Fetches `requested` from a fake worker that sends these files. Contents that start with `-> ` make a symlink.
