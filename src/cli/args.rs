@@ -42,7 +42,7 @@ pub(crate) use complete::print_completion_script;
 pub(crate) use context::Context;
 pub(crate) use daemons::{AgentArgs, DevArgs, ServerArgs, ToolsMode};
 pub(crate) use hosts::{ArchArg, HostsCommand, HostsServeArgs};
-pub(crate) use jobs::{JobNameArgs, JobsArgs, LogsArgs, StopArgs};
+pub(crate) use jobs::{FetchResultsArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use join::JoinArgs;
 pub(crate) use leases::{
     AcquireArgs, CopyArgs, ExecArgs, GitArgs, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, OutcomeArg,
@@ -278,7 +278,7 @@ pub(crate) enum Command {
     #[command(aliases = ["cancel", "kill"])]
     Stop(StopArgs),
     /// Download the files that a finished `remuda run --detach --fetch` job collected
-    Fetch(JobNameArgs),
+    Fetch(FetchResultsArgs),
     /// Run Gitea, GitHub, Buildkite or GitLab CI jobs, each on its own worker
     #[command(subcommand, after_help = runners::RUNNERS_HELP_FOOTER)]
     Runners(Box<RunnersCommand>),

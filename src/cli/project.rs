@@ -367,6 +367,11 @@ pub(crate) fn fetch_history_file(directory: &Path) -> Option<PathBuf> {
     Some(cache_directory()?.join(format!("{}.fetched", &directory_id(directory).to_hex()[..32])))
 }
 
+/// Returns a readable name that is unique to a local directory, such as `shop-3f2a91c0`.
+pub(crate) fn unique_directory_name(directory: &Path) -> String {
+    key::from_directory(directory, &directory_id(directory))
+}
+
 /// Returns this user's secret key, with which a worker signs its list of the project's files so that tampering is
 /// detected. Creates the key on first use.
 fn signing_key(cache: &Path) -> Option<[u8; 32]> {

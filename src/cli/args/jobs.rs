@@ -1,6 +1,8 @@
 //! Arguments of the commands that manage jobs: `jobs`, `logs`, `stop` and `fetch`.
 
-use clap::Args;
+use std::path::PathBuf;
+
+use clap::{Args, ValueHint};
 
 use crate::args::value_parsers;
 
@@ -49,10 +51,13 @@ pub(crate) struct JobsArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct JobNameArgs {
+pub(crate) struct FetchResultsArgs {
     /// Name of the job. Defaults to the last job that you started on this machine
     #[arg(value_name = "NAME")]
     pub(crate) job: Option<String>,
+    /// Directory in which to store the files, created if needed. Defaults to the one from which the job was started
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, value_parser = value_parsers::path_parser())]
+    pub(crate) to: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

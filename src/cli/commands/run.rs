@@ -166,7 +166,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
             if !exit.output_closed && job_exit_code(&exit.status).is_some_and(|code| code != 0) {
                 files.print_cache_hint(&lease);
             }
-            files.fetch(&client, &lease, &mut signals).await
+            files.fetch(&client, &lease, &exit.status, &mut signals).await
         }
         Ok(JobEnd::Signalled(..)) | Err(_) => Ok(()),
     };

@@ -95,7 +95,7 @@ fn receive_results(wanted: &Wanted, merger: &mut Merger<'_>, from: impl Read, re
 
         let new = stage.0.join("new");
         let Some(hash) = receive_result(&file, &new, &mut from, report)? else { continue };
-        if let Err(error) = merger.merge(&mut tree, &file, hash, &new, report) {
+        if let Err(error) = merger.merge(&mut tree, &file, hash, &new) {
             report.record_failure(path, error_message(&error));
         }
     }

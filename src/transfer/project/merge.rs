@@ -1,24 +1,23 @@
-//! Merges fetched files into a local directory, by comparing the job's version, the local one and the one that was
-//! sent.
+//! Merges fetched files into a local directory. [`decide`] holds the rules, and [`Merger`] carries them out.
 //!
 //! # Invariants
 //!
-//! * A local file is only discarded if the job had the same contents as its input, or if an earlier fetch wrote it
-//!   and this job has written a new version.
+//! * A local file is only discarded if the job had it as its input, or if the job has renewed an earlier result.
 //! * If the job wrote a file and the local one stays different, the user is told.
 
-use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, Metadata, Permissions};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use remuda_wire::agent::v1::ProjectFile;
 
 use super::fetch::Wanted;
 use super::files::{self, ProjectTree, as_path, parent_of};
 use super::index::{ContentHash, FileHashEntry, FileHashIndex, SigningKey, changed_at};
+use super::order::UNRANKED;
 use crate::{Report, shown};
 
 /// How a local directory is related to the job whose results it receives.
@@ -26,10 +25,10 @@ use crate::{Report, shown};
 pub enum DestinationKind {
     /// The job's project was sent from this directory.
     Source,
-    /// The results belong here, but the job's files came from elsewhere, such as another clone.
+    /// The job's files came from elsewhere, such as another clone.
     #[default]
     Related,
-    /// The directory may belong to another project.
+    /// The directory may belong to another project. It is treated like [`Self::Related`].
     Unverified,
 }
 
@@ -40,27 +39,66 @@ pub struct Destination {
     pub kind: DestinationKind,
     /// The file that lists what earlier fetches wrote into the directory.
     pub history: Option<PathBuf>,
-    /// A new directory for the local files that are replaced. Without one, they are renamed in place.
+    /// The directory that keeps the last replaced file of each path. Without one, they are renamed in place.
     pub backups: Option<PathBuf>,
+    /// Whether the job's command failed, in which case only the files that it wrote are fetched.
+    pub has_failed: bool,
+    /// The local time at which the job's sources were read, which becomes the modification time of its results.
+    pub sent_at: Option<SystemTime>,
+}
+
+/// What is known about one requested path. The hashes are `None` if there is no such version.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Versions {
+    pub(super) job: ContentHash,
+    pub(super) sent: Option<ContentHash>,
+    pub(super) local: Option<ContentHash>,
+    pub(super) last_fetched: Option<ContentHash>,
+    /// Whether the job's file and the local one differ in their type or executable bit.
+    pub(super) modes_differ: bool,
+    /// Whether the job wrote its file, by the worker's clock alone.
+    pub(super) job_touched: bool,
+    /// Whether the local file was written since the job began, by this machine's clock alone.
+    pub(super) user_touched: bool,
 }
 
 /// The action to take for a fetched file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Action {
+pub(super) enum Action {
     /// Discard it, because it has no change by the job.
     Skip,
     /// Discard it, because the local file is the same.
     AlreadyPresent,
-    /// Store it with the backups, because the job did not write it and the user has a newer file.
-    KeepLocal,
     /// Store it at its path.
     Write,
     /// Store it at its path with a warning, because the user has deleted the local file.
     Restore,
-    /// Store it at its path, after saving the local file.
-    BackUpAndWrite,
+    /// Store it at its path, after saving the user's file.
+    ReplaceUsersFile,
+    /// Store it at its path, after saving the result of another job.
+    ReplaceResult,
     /// Store it under another name, because both sides have changed the file.
     Conflict,
+}
+
+/// Decides what to do with a fetched file.
+pub(super) fn decide(file: &Versions, destination: &Destination) -> Action {
+    let was_sent_from_here = file.sent.is_some() && destination.kind == DestinationKind::Source;
+    let has_sent_contents = file.sent == Some(file.job);
+    let job_wrote = file.job_touched || (file.sent.is_some() && !has_sent_contents);
+
+    match file.local {
+        _ if !job_wrote && (was_sent_from_here || destination.has_failed) => Action::Skip,
+        None if was_sent_from_here => Action::Restore,
+        None => Action::Write,
+        local if local == Some(file.job) && !file.modes_differ => Action::AlreadyPresent,
+        local if local == file.sent && !(file.modes_differ && file.user_touched) => Action::Write,
+        _ if was_sent_from_here && has_sent_contents && !file.modes_differ => Action::Skip,
+        local if local == file.last_fetched && job_wrote && !file.user_touched => Action::Write,
+        local if local == file.last_fetched => Action::ReplaceResult,
+        _ if was_sent_from_here || file.user_touched => Action::Conflict,
+        _ => Action::ReplaceUsersFile,
+    }
 }
 
 /// The state of one fetch.
@@ -70,15 +108,20 @@ pub(super) struct Merger<'a> {
     /// The hashes of the files that fetches have written into the directory.
     history: FileHashIndex,
     written: Vec<PathBuf>,
-    kept: BTreeSet<PathBuf>,
-    backed_up: BTreeSet<PathBuf>,
+    /// The paths to which each warning applies.
+    warnings: BTreeMap<String, BTreeSet<PathBuf>>,
 }
 
 impl<'a> Merger<'a> {
     pub(super) fn new(wanted: &'a Wanted, destination: &'a Destination) -> Self {
         let history = destination.history.as_deref().map(|file| FileHashIndex::load(file, &SigningKey::default()));
-        let history = history.unwrap_or_default();
-        Self { wanted, destination, history, written: Vec::new(), kept: BTreeSet::new(), backed_up: BTreeSet::new() }
+        Self {
+            wanted,
+            destination,
+            history: history.unwrap_or_default(),
+            written: Vec::new(),
+            warnings: BTreeMap::new(),
+        }
     }
 
     /// Merges one fetched file, whose contents have the hash `hash` and are at the temporary path `staged`.
@@ -88,29 +131,45 @@ impl<'a> Merger<'a> {
         file: &ProjectFile,
         hash: ContentHash,
         staged: &Path,
-        report: &mut Report,
     ) -> io::Result<()> {
-        let name = as_path(&file.path);
-        let local = tree.metadata(&file.path)?;
-        let action = match self.decide(file, hash, &tree.path(&file.path), local.as_ref())? {
-            Action::KeepLocal if !self.save_with_backups(staged, name) => Action::Conflict,
-            action => action,
+        let mut path = file.path.clone();
+        let local = tree.metadata(&path)?;
+        let local_mode = local.as_ref().and_then(files::portable_file_mode);
+        let versions = Versions {
+            job: hash,
+            sent: file.hash[..].try_into().ok(),
+            // An unreadable file differs from all other versions.
+            local: local.as_ref().map(|local| files::hash_file(&tree.path(&path), local).unwrap_or_default()),
+            last_fetched: self.history.files.get(&path).map(|entry| entry.hash),
+            modes_differ: local_mode.is_none_or(|mode| (mode ^ file.mode) & !0o677 != 0),
+            job_touched: file.unchanged_since.is_none(),
+            user_touched: local.as_ref().is_some_and(|local| changed_at(local) > self.wanted.since),
         };
 
-        let mut path = file.path.clone();
-        match action {
-            Action::Skip => return Ok(()),
-            Action::KeepLocal => {
-                self.kept.insert(name.to_owned());
+        match decide(&versions, self.destination) {
+            Action::Skip if versions.sent.is_some() => return Ok(()),
+            Action::Skip => {
+                self.warn(file, "was not fetched, because the command failed");
                 return Ok(());
+            }
+            _ if local.as_ref().is_some_and(|local| !local.is_file() && !local.is_symlink()) => {
+                return Err(io::Error::other("is a file on the worker, but not a regular file locally"));
             }
             Action::AlreadyPresent => {
-                self.history.files.insert(path, FileHashEntry { hash, stamp: None });
+                if versions.job_touched && !versions.user_touched && file.rank != UNRANKED {
+                    self.set_time(&tree.path(&path), file);
+                }
+                self.history.files.extend((file.hash != hash).then_some((path, FileHashEntry { hash, stamp: None })));
                 return Ok(());
             }
+            Action::Write => {}
+            Action::Restore => {
+                self.warn(file, "was deleted locally during the job, and is back because the job wrote it")
+            }
+            Action::ReplaceUsersFile => self.back_up(tree, file, "", "your version")?,
+            // Results have their own directory, so that they never displace a file of the user's.
+            Action::ReplaceResult => self.back_up(tree, file, "fetched", "the result of an earlier fetch")?,
             Action::Conflict => path = unused_name(tree, &path, &self.wanted.suffix, Some(hash))?,
-            Action::BackUpAndWrite => self.back_up(tree, &path, report)?,
-            Action::Write | Action::Restore => {}
         }
 
         if let Some(directory) = parent_of(&path) {
@@ -118,6 +177,7 @@ impl<'a> Merger<'a> {
                 Err(io::Error::other("is a file or symlink locally, but a directory on the worker"))
             })?;
         }
+        self.set_time(staged, file);
         if let Some(local) = local.filter(|local| local.is_file() && !staged.is_symlink()) {
             // Others never gain access to a file. If the job created it, they have only the access that the job gave.
             let merged = merge_permissions(local.mode(), file.mode);
@@ -126,103 +186,50 @@ impl<'a> Merger<'a> {
         }
         fs::rename(staged, tree.path(&path))?;
 
-        if action == Action::Conflict {
+        if path != file.path {
             let copy = shown(as_path(&path));
-            let message = "was modified locally during the job and was kept";
-            report.warn(name, format_args!("{message}; the job's version is in {copy}"));
-        } else if action == Action::Restore {
-            report.warn(name, "was deleted locally during the job, and is back because the job wrote it");
+            self.warn(
+                file,
+                &format!("was modified locally during the job and was kept; the job's version is in {copy}"),
+            );
         }
         self.written.push(as_path(&path).to_owned());
         self.history.files.insert(path, FileHashEntry { hash, stamp: None });
         Ok(())
     }
 
-    /// Decides what to do with a fetched file. `local` is the metadata of the file at `local_path`, if there is one.
-    fn decide(
-        &self,
-        file: &ProjectFile,
-        hash: ContentHash,
-        local_path: &Path,
-        local: Option<&Metadata>,
-    ) -> io::Result<Action> {
-        let is_project_file = !file.hash.is_empty();
-        let was_sent_from_here = is_project_file && self.destination.kind == DestinationKind::Source;
-        let has_sent_contents = file.hash == hash;
-        let unchanged_since = file.unchanged_since.filter(|_| has_sent_contents || !is_project_file);
-        let unchanged_since = unchanged_since.and_then(|time| SystemTime::try_from(time).ok());
+    fn warn(&mut self, file: &ProjectFile, message: &str) {
+        self.warnings.entry(message.to_owned()).or_default().insert(as_path(&file.path).to_owned());
+    }
 
-        let Some(local) = local.filter(|local| local.is_file() || local.is_symlink()) else {
-            return match local {
-                _ if was_sent_from_here && unchanged_since.is_some() => Ok(Action::Skip),
-                Some(_) => Err(io::Error::other("is a file on the worker, but not a regular file locally")),
-                None if was_sent_from_here => Ok(Action::Restore),
-                None => Ok(Action::Write),
-            };
+    /// Dates a result between the sources that were sent and any later edit. Its rank adds less than a millisecond.
+    fn set_time(&self, path: &Path, file: &ProjectFile) {
+        if let Some(sent_at) = self.destination.sent_at.filter(|_| !path.is_symlink()) {
+            let time = sent_at + Duration::from_nanos(u64::from(file.rank).min(999_999));
+            // Some file systems cannot set times, which is no reason to lose the result.
+            let _ = File::open(path).and_then(|opened| opened.set_modified(time));
+        }
+    }
+
+    /// Saves a local file that is about to be replaced, in the backup directory with this added extension.
+    fn back_up(&mut self, tree: &mut ProjectTree, file: &ProjectFile, extension: &str, what: &str) -> io::Result<()> {
+        let local = tree.path(&file.path);
+        let backups = self.destination.backups.as_ref().map(|backups| backups.with_added_extension(extension));
+
+        let place = match backups.filter(|backups| save_copy(&local, backups, &file.path).is_ok()) {
+            Some(backups) => backups,
+            None => {
+                let copy = unused_name(tree, &file.path, &format!(".before{}", self.wanted.suffix), None)?;
+                fs::rename(local, tree.path(&copy)).map(|()| as_path(&copy).to_owned())?
+            }
         };
-
-        // Compare only the file type and the owner's executable bit.
-        let has_same_mode = files::portable_file_mode(local).is_some_and(|mode| (mode ^ file.mode) & !0o677 == 0);
-        let local_hash = files::hash_file(local_path, local).ok();
-        let local_is_input = local_hash.is_some_and(|local_hash| file.hash == local_hash);
-        let local_was_fetched = self.history.files.get(&file.path).is_some_and(|entry| Some(entry.hash) == local_hash);
-        let local_has_changed = changed_at(local) > self.wanted.since;
-
-        if has_same_mode && local_hash == Some(hash) {
-            return Ok(if has_sent_contents { Action::Skip } else { Action::AlreadyPresent });
-        }
-        if local_is_input && (has_same_mode || !local_has_changed) {
-            return Ok(Action::Write);
-        }
-        if was_sent_from_here && has_sent_contents && (has_same_mode || unchanged_since.is_some()) {
-            return Ok(Action::Skip);
-        }
-        // An incremental build leaves a product alone if it is up to date, so a leftover otherwise counts as a result.
-        // The two times come from different clocks, but both versions are kept whichever is newer.
-        if !local_was_fetched && unchanged_since.is_some_and(|time| is_project_file || time < changed_at(local)) {
-            return Ok(Action::KeepLocal);
-        }
-
-        if local_was_fetched && !local_has_changed {
-            // A leftover may be older than the result that was fetched from another worker.
-            Ok(if unchanged_since.is_some() { Action::BackUpAndWrite } else { Action::Write })
-        } else if self.destination.kind == DestinationKind::Unverified {
-            Err(io::Error::other(
-                "was not replaced, because it may belong to another project: move it, or fetch in another directory",
-            ))
-        } else if local_has_changed || is_project_file {
-            Ok(Action::Conflict)
-        } else {
-            Ok(Action::BackUpAndWrite)
-        }
-    }
-
-    /// Stores a copy of `file` as `name` in the backup directory. Returns `false` if that is not possible.
-    fn save_with_backups(&self, file: &Path, name: &Path) -> bool {
-        self.destination.backups.as_ref().is_some_and(|backups| link_or_copy(file, &backups.join(name)).is_ok())
-    }
-
-    /// Saves a local file that is about to be replaced, although the job never saw it.
-    fn back_up(&mut self, tree: &mut ProjectTree, path: &[u8], report: &mut Report) -> io::Result<()> {
-        let name = as_path(path);
-        if self.save_with_backups(&tree.path(path), name) {
-            self.backed_up.insert(name.to_owned());
-            return Ok(());
-        }
-
-        let copy = unused_name(tree, path, &format!(".before{}", self.wanted.suffix), None)?;
-        fs::rename(tree.path(path), tree.path(&copy))?;
-        report.warn(name, format_args!("was replaced; your version is in {}", shown(as_path(&copy))));
+        self.warn(file, &format!("was replaced; {what} is in {}", shown(&place)));
         Ok(())
     }
 
-    /// Saves the history and reports the local files that were kept or saved. Returns the paths that were written.
+    /// Saves the history and reports the warnings. Returns the paths that were written.
     pub(super) fn finish(mut self, report: &mut Report) -> Vec<PathBuf> {
-        if let Some(backups) = &self.destination.backups {
-            let message = format!("was kept; the worker's older version is in {}", shown(backups));
-            report.warn_about_each(&self.kept, &message);
-            report.warn_about_each(&self.backed_up, &format!("was replaced; your version is in {}", shown(backups)));
-        }
+        self.warnings.iter().for_each(|(message, paths)| report.warn_about_each(paths, message));
 
         if let Some(file) = &self.destination.history {
             self.history.files.retain(|path, _| self.wanted.top.join(as_path(path)).symlink_metadata().is_ok());
@@ -262,15 +269,19 @@ fn unused_name(
     Ok(name)
 }
 
-/// Gives a file or symlink the second name `to`, or copies it there. The parents of `to` are created as private.
-fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(to.parent().unwrap_or(to))?;
+/// Links or copies the file or symlink `from` to `path` in the private directory `backups`, replacing an earlier copy.
+fn save_copy(from: &Path, backups: &Path, path: &[u8]) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(backups)?;
+    // The directory's time tells when it expires.
+    File::open(backups)?.set_modified(SystemTime::now())?;
+    if let Some(parent) = parent_of(path) {
+        ProjectTree::new(backups).create_directory(parent, &|_| Err(io::ErrorKind::NotADirectory.into()))?;
+    }
+
+    let to = backups.join(as_path(path));
+    let _ = fs::remove_file(&to);
     match fs::read_link(from) {
         Ok(target) => std::os::unix::fs::symlink(target, to),
-        Err(_) => fs::hard_link(from, to).or_else(|_| {
-            let mut copy = fs::File::create_new(to)?;
-            io::copy(&mut fs::File::open(from)?, &mut copy)?;
-            copy.set_permissions(fs::metadata(from)?.permissions())
-        }),
+        Err(_) => fs::hard_link(from, &to).or_else(|_| fs::copy(from, &to).map(drop)),
     }
 }

@@ -17,6 +17,7 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd, ProjectOu
 use tempfile::TempDir;
 
 use super::index::{FileHashIndex, FileStatSnapshot};
+use super::merge::{Action, Versions, decide};
 use super::order::{UNORDERED, advance_times};
 use super::stream::SyncStreamWriter;
 use super::*;
@@ -295,6 +296,56 @@ fn a_blank_or_damaged_index_keeps_no_ignored_file() {
         fs::write(pair.path("here/.gitignore"), "secret").unwrap();
         pair.sync();
         assert!(!pair.path("there/secret").exists());
+    }
+}
+
+#[test]
+fn decides_what_to_do_with_a_fetched_file() {
+    // The four letters are the contents of the sent, the job's, the local and the last fetched file.
+    for (case, contents, facts, expected) in [
+        ("new result", "-j--", "wrote", Action::Write),
+        ("changed source", "sjs-", "wrote", Action::Write),
+        ("change in the tick of the sync", "sjs-", "failed", Action::Write),
+        ("same result", "-jj-", "wrote", Action::AlreadyPresent),
+        ("source edited here", "ssl-", "edited", Action::Skip),
+        ("source edited here and only touched there", "ssl-", "wrote edited", Action::Skip),
+        ("source deleted here", "ss--", "", Action::Skip),
+        ("source deleted here and changed there", "sj--", "wrote", Action::Restore),
+        ("source changed on both sides", "sjl-", "wrote edited", Action::Conflict),
+        ("source changed on both sides, whatever its time", "sjl-", "wrote", Action::Conflict),
+        ("chmod there", "sss-", "wrote mode", Action::Write),
+        ("chmod here", "sss-", "edited mode", Action::Skip),
+        ("chmod here and a change there", "sjs-", "wrote edited mode", Action::Conflict),
+        ("local build", "-jl-", "wrote", Action::ReplaceUsersFile),
+        ("local build after a fetch", "-jlf", "wrote", Action::ReplaceUsersFile),
+        ("local build during the job", "-jl-", "wrote edited", Action::Conflict),
+        ("leftover", "-j--", "", Action::Write),
+        ("leftover and a local build", "-jlj", "", Action::ReplaceUsersFile),
+        ("leftover and a local build during the job", "-jl-", "edited", Action::Conflict),
+        ("leftover and another worker's result", "-jff", "", Action::ReplaceResult),
+        ("leftover after a failure", "-j--", "failed", Action::Skip),
+        ("leftover and a result after a failure", "-jff", "failed", Action::Skip),
+        ("report of a failure", "-jff", "wrote failed", Action::Write),
+        ("result that arrived during the job", "-jff", "wrote edited", Action::ReplaceResult),
+        ("unchanged source, elsewhere", "ss--", "elsewhere", Action::Write),
+        ("unchanged source after a failure, elsewhere", "ss--", "elsewhere failed", Action::Skip),
+        ("another file of that name, elsewhere", "sjl-", "elsewhere wrote", Action::ReplaceUsersFile),
+        ("edit during the job, elsewhere", "sjl-", "elsewhere wrote edited", Action::Conflict),
+    ] {
+        let hash =
+            |position: usize| Some(contents.as_bytes()[position]).filter(|byte| *byte != b'-').map(|byte| [byte; 16]);
+        let versions = Versions {
+            sent: hash(0),
+            job: hash(1).unwrap(),
+            local: hash(2),
+            last_fetched: hash(3),
+            modes_differ: facts.contains("mode"),
+            job_touched: facts.contains("wrote"),
+            user_touched: facts.contains("edited"),
+        };
+        let kind = if facts.contains("elsewhere") { DestinationKind::Related } else { DestinationKind::Source };
+        let destination = Destination { kind, has_failed: facts.contains("failed"), ..Destination::default() };
+        assert_eq!(decide(&versions, &destination), expected, "{case}");
     }
 }
 

@@ -74,7 +74,9 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
     }
 
     let ended = match ended? {
-        JobEnd::Exited(exit) => exit.final_status(files.fetch(&client, &lease, &mut signals).await, "command")?,
+        JobEnd::Exited(exit) => {
+            exit.final_status(files.fetch(&client, &lease, &exit.status, &mut signals).await, "command")?
+        }
         JobEnd::Signalled(signal, _) => exit_status_for_signal(signal),
     };
 

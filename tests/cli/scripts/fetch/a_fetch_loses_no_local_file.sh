@@ -2,6 +2,9 @@
 #: dev --workers 1
 #: use basics
 
+# saved NAME: prints the path of the latest backup of a file.
+saved() { find ~ -path '*/replaced/*' -name $1 -printf '%C@ %p\n' | sort -n | tail -n 1 | cut -d ' ' -f 2; }
+
 ## a job without a project, in a subdirectory
 mkdir sub; echo mine > notes; cd sub; quiet remuda run -d --fetch notes -- sh -c 'echo job > notes'
 remuda fetch; cat notes ../notes
@@ -12,33 +15,69 @@ remuda fetch; cat notes ../notes
 ## a project without git, fetched from its parent
 rm -rf .git; cd ..; echo mine > out; quiet remuda run shop -d --fetch out -- sh -c 'echo job > out'
 remuda fetch; cat shop/out out
+#> remuda: the files go to /{}/shop; --to chooses another directory
 #> /{}/shop/out
 #> job
 #> mine
 
 ## a project that has been deleted
-quiet remuda run . -d --fetch README -- sh -c 'echo job > README'; cd ..; rm -rf shop; echo mine > README
-exits 1 'may belong to another project' remuda fetch; cat README
+echo mine > ../README; quiet remuda run . -d --fetch README -- sh -c 'echo job > README'; cd ..; rm -rf shop
+remuda fetch; cat README "$(saved README)"
+#> remuda: cannot find where {} was started, so its files go to /{}
+#> warning: README: was replaced; your version is in /{}
+#> README
+#> job
 #> mine
+
+## each job in a new directory, as with release 0.4.0
+for job in one two; do quiet remuda run -d --job $job --fetch out -- sh -c "echo $job > out"; done
+for job in one two; do mkdir ../$job; (cd ../$job; quiet remuda fetch $job); done; cat ../one/out ../two/out out
+#> one
+#> two
+#> two
+cd ../one; rm out; touch other; exits 0 'the files go to' remuda fetch two; ls
+#> other
+
+## --to stores the files only there
+quiet remuda run . -d --fetch README --fetch out -- sh -c 'echo job > out'
+remuda fetch --to ../new/dir 2> /dev/null | sort; ls -m; ls -m ../new/dir
+#> ../new/dir/README
+#> ../new/dir/out
+#> README
+#> README, out
+exits 2 'cannot create that directory' remuda fetch --to README/x
+echo mine > README; quiet remuda fetch --to .; cat README out
+#> mine
+#> job
 
 ## a file that the job never saw is saved, but an earlier result is not
 echo .env > .gitignore; echo mine > .env; chmod 600 .env
 for text in one two; do remuda run . --job env --fetch .env -- sh -c "echo $text > .env"; done
-#> warning: .env: was replaced; your version is in /{}/remuda/replaced/env.{}
-stat -c %a .env; cat .env; find ~ -path '*/replaced/env.*' -type f -exec cat {} +
+#> warning: .env: was replaced; your version is in /{}/remuda/replaced/shop-{}
+stat -c %a .env; cat .env; cat "$(saved .env)"
 #> 600
 #> two
 #> mine
 
-## a product that is up to date replaces an older result, but not the user's file
+## a product that is up to date replaces an older result and the user's file, which are saved once per path
 echo app > .gitignore; remuda run . --fetch app -- sh -c 'echo 1 > app'; remuda run . -- sh -c 'echo 2 > app'
-remuda run . --job app --fetch app -- true 2>&1 | sort; cat app; find ~ -path '*/replaced/app.*' -type f -exec cat {} +
-#> app: was replaced; your version is in {}
+remuda run . --fetch app -- true 2>&1 | sort; cat app "$(saved app)"
+#> app: was replaced; the result of an earlier fetch is in {}.fetched
 #> on the worker: app: is left over {}
 #> 2
 #> 1
-echo mine > app; exits 0 'app: was kept' remuda run . --fetch app -- true; cat app
-#> mine
+for text in old new; do echo $text > app; exits 0 'your version is in' remuda run . --fetch app -- true; done
+cat app; find ~ -path '*/replaced/*' -name app -exec cat {} + | sort
+#> 2
+#> 1
+#> new
+
+## results keep their order, between the sources and later edits
+echo '*.o' > .gitignore; quiet remuda run . -d --fetch '*.o' -- sh -c 'touch -d 2001-01-01 b.o; touch a.o c.o -d 2002-01-01'
+touch later; quiet remuda fetch; ls -tm
+#> later, a.o, c.o, b.o, README
+remuda acquire --wait 20s -- sh -c 'remuda exec . -- true; touch later; remuda exec --fetch d.o -- touch d.o'; ls -tm later d.o a.o
+#> later, d.o, a.o
 
 ## a cached build replaces a result that was fetched after it was built
 echo /out/ > .gitignore

@@ -7,7 +7,7 @@ OLD=$(find_release baf826c1)
 ## an old client's job, in another project and in its own
 dev; quiet $OLD/remuda run . -d --fetch README -- sh -c 'echo job > README'
 git init -q ../other; echo mine > ../other/README
-(cd ../other; exits 1 'may belong to another project' remuda fetch; cat README)
+(cd ../other; exits 0 'README: was modified locally' remuda fetch > /dev/null; cat README)
 #> mine
 remuda fetch; cat README
 #> README

@@ -30,8 +30,11 @@ remuda run . --fetch out -- sh -c 'mkdir out; touch out/c'; ls -m out
 
 ## the report of the run before (openclaw/crabbox#1492)
 echo report > .gitignore; remuda run . -- sh -c 'echo PASS > report; sleep 0.02'; remuda run . --fetch report -- false
-#> warning: on the worker: report: is left over from an earlier job; this job did not write it
+#> on the worker: report: is left over from an earlier job; this job did not write it
+#> report: was not fetched, because the command failed
 #> [exit 1]
+ls
+#> README
 
 ## a link on the way (actions/upload-artifact#134)
 remuda run . --fetch b/release/app -- sh -c 'mkdir -p b/x86; echo app > b/x86/app; ln -s x86 b/release'

@@ -1,7 +1,7 @@
 //! The local directory in which a job's results belong.
 //!
-//! `remuda run --detach` records it next to the job's archived lease, so that `remuda fetch` does not depend on the
-//! current directory. Only jobs from other machines or earlier releases need a guess.
+//! `remuda run --detach` records it next to the job's archived lease, so that `remuda fetch` knows where and when the
+//! job's sources were read. Only jobs from other machines or earlier releases have no record.
 
 use std::ffi::OsString;
 use std::fs;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::commands::run::JOB_KEY_LABEL;
 use crate::error::Failure;
 use crate::output::streams::print_note;
-use crate::project::{Project, fetch_history_file};
+use crate::project::{Project, fetch_history_file, unique_directory_name};
 use crate::state::{atomic_file, lease_file};
 
 /// How long the local files that a fetch has replaced are kept. Most are build products, which can be large.
@@ -31,6 +31,8 @@ pub(super) struct ResultDirectory {
     kind: DestinationKind,
     /// The time from which changes to local files count as made during the job.
     since: SystemTime,
+    /// The time at which the job's sources were read.
+    sent_at: SystemTime,
 }
 
 /// The stored form of a [`ResultDirectory`].
@@ -44,13 +46,44 @@ struct DestinationRecord {
 impl ResultDirectory {
     /// Returns the directory for a command that this process started at the time `since`.
     pub(super) fn of_command(project: Option<&Project>, since: SystemTime) -> Self {
-        match project {
-            Some(project) => Self { path: project.top.clone(), kind: DestinationKind::Source, since },
-            None => Self { path: current_directory(), kind: DestinationKind::Related, since },
+        let (path, kind) = match project {
+            Some(project) => (project.top.clone(), DestinationKind::Source),
+            None => (current_directory(), DestinationKind::Related),
+        };
+        Self { path, kind, since, sent_at: since }
+    }
+
+    /// Dates the results by the lease's last upload, for a command that has sent nothing itself.
+    pub(super) fn after_earlier_upload(self, key: &LeaseKey) -> Self {
+        let uploaded = upload_file(key).and_then(|file| fs::metadata(file).and_then(|found| found.modified()).ok());
+        Self { sent_at: uploaded.unwrap_or(self.sent_at), ..self }
+    }
+
+    /// Returns the directory from which a detached job was started. If that is unknown or gone, chooses one, and prints
+    /// a note unless it belongs to the job's project. `job` is only awaited in that case.
+    pub(super) async fn of_detached_job(key: &LeaseKey, job: impl Future<Output = Option<Job>>) -> Self {
+        match Self::load(key) {
+            Some(recorded) if recorded.path.is_dir() => recorded,
+            _ => Self::at(guess_directory(key, job.await.as_ref()), key),
         }
     }
 
-    /// Records this directory for a later `remuda fetch`.
+    /// Returns the directory `path` as the destination of a detached job's results.
+    pub(super) fn at(path: PathBuf, key: &LeaseKey) -> Self {
+        // Earlier releases stored only the lease. The start of a job from another machine is unknown on this clock.
+        let lease_stored = || {
+            let lease = lease_file::archive_directory()?.join(format!("{}.json", key.epoch));
+            fs::metadata(lease).and_then(|found| found.modified()).ok()
+        };
+        let since = match Self::load(key) {
+            Some(recorded) if recorded.path == path => return recorded,
+            Some(recorded) => recorded.since,
+            None => lease_stored().unwrap_or_else(SystemTime::now),
+        };
+        Self { path, kind: DestinationKind::Related, since, sent_at: since }
+    }
+
+    /// Records this directory for a later fetch.
     pub(super) fn save(self, key: &LeaseKey) -> Result<(), Failure> {
         let is_project = self.kind == DestinationKind::Source;
         let record = DestinationRecord { path: self.path.into(), is_project, since: self.since };
@@ -61,30 +94,18 @@ impl ResultDirectory {
         atomic_file::write(&file, &text, 0o600, Durability::Nothing)
     }
 
-    /// Returns the directory that was recorded for a job, unless there is no record or the directory no longer exists.
-    pub(super) fn load(key: &LeaseKey) -> Option<Self> {
-        let record: DestinationRecord = serde_json::from_slice(&fs::read(record_file(key)?).ok()?).ok()?;
-        let kind = if record.is_project { DestinationKind::Source } else { DestinationKind::Related };
-        Some(Self { path: record.path.into(), kind, since: record.since }).filter(|found| found.path.is_dir())
+    /// Records the time of a lease's latest upload, for later commands that fetch without uploading.
+    pub(super) fn save_upload(since: SystemTime, key: &LeaseKey) {
+        let Some(file) = upload_file(key) else { return };
+        // Without the record, results are dated by the command that fetches them.
+        let _ = atomic_file::create_private_directory(folder_of(&file));
+        let _ = fs::File::create(file).and_then(|file| file.set_modified(since));
     }
 
-    /// Chooses a directory for a job that has no record, and prints a note unless it belongs to the job's project.
-    /// `job` is `None` if the cluster has forgotten the job.
-    pub(super) fn guess(key: &LeaseKey, job: Option<&Job>, since: SystemTime) -> Self {
-        let job_key = job.and_then(|job| job.job_labels.get(JOB_KEY_LABEL));
-        let may_have_project = job.is_none() || job_key.is_some();
-
-        let path = match Project::find(Path::new(".")) {
-            Ok(project) if job_key == Some(&project.key) => {
-                return Self { path: project.top, kind: DestinationKind::Related, since };
-            }
-            Ok(project) if may_have_project => project.top,
-            _ => current_directory(),
-        };
-
-        let job = remuda_daemon::escape::line(key.job.as_str());
-        print_note(format_args!("remuda: cannot find where {job} was started, so its files go to {}", shown(&path)));
-        Self { path, kind: DestinationKind::Unverified, since }
+    fn load(key: &LeaseKey) -> Option<Self> {
+        let record: DestinationRecord = serde_json::from_slice(&fs::read(record_file(key)?).ok()?).ok()?;
+        let kind = if record.is_project { DestinationKind::Source } else { DestinationKind::Related };
+        Some(Self { path: record.path.into(), kind, since: record.since, sent_at: record.since })
     }
 
     /// Returns `true` if this is the current directory, or the root of the project that contains it.
@@ -93,17 +114,39 @@ impl ResultDirectory {
     }
 
     /// Returns the arguments for fetching `paths` of the job with the lease `key` into this directory.
-    pub(super) fn prepare_fetch(&self, key: &LeaseKey, paths: Vec<PathBuf>) -> (Wanted, Destination) {
+    pub(super) fn prepare_fetch(&self, key: &LeaseKey, paths: Vec<PathBuf>, has_failed: bool) -> (Wanted, Destination) {
         let is_unsafe = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
         let job = key.job.as_str().replace(is_unsafe, "-");
 
         let wanted = Wanted { top: self.path.clone(), paths, since: self.since, suffix: format!(".{job}") };
-        let history = fetch_history_file(&self.path);
-        (wanted, Destination { kind: self.kind, history, backups: new_backup_directory(&job) })
+        let destination = Destination {
+            kind: self.kind,
+            history: fetch_history_file(&self.path),
+            backups: backup_directory(&self.path),
+            has_failed,
+            sent_at: Some(self.sent_at),
+        };
+        (wanted, destination)
     }
 }
 
-fn current_directory() -> PathBuf {
+/// Chooses a directory for a job whose own is unknown or gone. `job` is `None` if the cluster has forgotten the job.
+fn guess_directory(key: &LeaseKey, job: Option<&Job>) -> PathBuf {
+    let job_key = job.and_then(|job| job.job_labels.get(JOB_KEY_LABEL));
+    let may_have_project = job.is_none() || job_key.is_some();
+
+    let path = match Project::find(Path::new(".")) {
+        Ok(project) if job_key == Some(&project.key) => return project.top,
+        Ok(project) if may_have_project => project.top,
+        _ => current_directory(),
+    };
+
+    let job = remuda_daemon::escape::line(key.job.as_str());
+    print_note(format_args!("remuda: cannot find where {job} was started, so its files go to {}", shown(&path)));
+    path
+}
+
+pub(super) fn current_directory() -> PathBuf {
     std::env::current_dir().unwrap_or_else(|_| PathBuf::from("."))
 }
 
@@ -111,8 +154,13 @@ fn record_file(key: &LeaseKey) -> Option<PathBuf> {
     Some(lease_file::archive_directory()?.join(format!("{}.{}.destination", key.epoch, key.worker.bare())))
 }
 
-/// Deletes expired backups, and returns an unused path for the files that a fetch from `job` replaces.
-fn new_backup_directory(job: &str) -> Option<PathBuf> {
+/// Returns the empty file whose modification time is that of a lease's latest upload.
+fn upload_file(key: &LeaseKey) -> Option<PathBuf> {
+    Some(record_file(key)?.with_extension("upload"))
+}
+
+/// Deletes expired backups, and returns the directory that keeps the files that fetches replace in `destination`.
+fn backup_directory(destination: &Path) -> Option<PathBuf> {
     let parent = lease_file::default_directory().ok()?.with_file_name("replaced");
     for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
         if entry.metadata().is_ok_and(|found| lease_file::file_age(&found) > BACKUP_RETENTION) {
@@ -120,5 +168,5 @@ fn new_backup_directory(job: &str) -> Option<PathBuf> {
             let _ = fs::remove_dir_all(entry.path());
         }
     }
-    Some(parent.join(format!("{job}.{:08x}", rand::random::<u32>())))
+    Some(parent.join(unique_directory_name(destination)))
 }

@@ -17,7 +17,7 @@ use remuda_client::{CallOptions, Client, Error, Lease, LeaseKey, Outcome, reason
 use remuda_transfer::project::{self, Destination, Progress, Sent, Source, Wanted, is_in_git_directory};
 use remuda_transfer::{Report, shown};
 use remuda_wire::agent::v1::file_copy::Direction;
-use remuda_wire::agent::v1::{FileCopy, ProjectOutcome, ReceivedProject, SentResults};
+use remuda_wire::agent::v1::{ExitStatus, FileCopy, ProjectOutcome, ReceivedProject, SentResults};
 use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::mpsc;
 
@@ -29,6 +29,7 @@ use super::{
     send_chunks, spawn_copy_thread, wait_for_upload,
 };
 use crate::args::GitArgs;
+use crate::commands::run::shell_status;
 use crate::error::Failure;
 use crate::output::formatting::{self, format_size};
 use crate::output::streams::print_note;
@@ -139,6 +140,7 @@ impl JobFiles {
         }
 
         let source = listing.source;
+        ResultDirectory::save_upload(self.began, lease.key());
         let identity = (source.id.clone(), source.key);
         // The user may be sending the real `.git` through `.remudaignore`.
         let lacks_git = project.is_repository && !source.paths.iter().any(|path| is_in_git_directory(path));
@@ -220,12 +222,12 @@ impl JobFiles {
         Ok(())
     }
 
-    /// Downloads the files requested with `--fetch`. A file that must not overwrite its local counterpart is saved with
-    /// the job's name as a suffix.
+    /// Downloads the files requested with `--fetch`, after a command that ended with `exit`.
     pub(in crate::commands::run) async fn fetch(
         &self,
         client: &Client,
         lease: &Lease,
+        exit: &ExitStatus,
         signals: &mut TerminationSignals,
     ) -> Result<(), Failure> {
         self.print_dropped_changes(client, lease, signals).await?;
@@ -233,8 +235,11 @@ impl JobFiles {
             return Ok(());
         }
 
-        let wanted =
-            ResultDirectory::of_command(self.project(), self.began).prepare_fetch(lease.key(), self.results.clone());
+        let mut directory = ResultDirectory::of_command(self.project(), self.began);
+        if self.project.is_none() {
+            directory = directory.after_earlier_upload(lease.key());
+        }
+        let wanted = directory.prepare_fetch(lease.key(), self.results.clone(), shell_status(exit) != 0);
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
         let fetched = copy.run(async |execution, busy| download_results(execution, wanted, busy).await).await?;
         let fetched = fetched.ok_or_else(|| agent_too_old_error(lease))?;

@@ -4,26 +4,28 @@
 //! `remuda_transfer::project` decides which files may be written where.
 
 use std::ffi::OsString;
+use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStringExt as _;
-use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use remuda_transfer::project;
+use remuda_transfer::project::{self, Destination, Wanted};
 use remuda_transfer::shown;
 use remuda_wire::agent::v1::JobCommand;
 use tokio::sync::mpsc;
 
 use super::chunks::ChunkReader;
-use super::destination::ResultDirectory;
+use super::destination::{ResultDirectory, current_directory};
 use super::errors::CopyErrors;
 use super::{MAX_CHUNKS_IN_FLIGHT, PARTIAL_COPY_CLEANUP_TIMEOUT, copy_failure, join_copy_thread, spawn_copy_thread};
-use crate::args::{Context, JobNameArgs};
+use crate::args::{Context, FetchResultsArgs};
 use crate::commands::run::reader::{JobReader, left_queue_error};
 use crate::commands::run::shell_status;
 use crate::error::Failure;
 use crate::output;
 use crate::output::formatting;
+use crate::output::streams::print_note;
 use crate::output::terminal::StatusLine;
 use crate::project::resolve_fetch_path;
 use crate::signals::TerminationSignals;
@@ -31,7 +33,7 @@ use crate::signals::TerminationSignals;
 /// The interval at which an unfinished job is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(crate) async fn fetch_results(context: &Context, args: JobNameArgs) -> Result<(), Failure> {
+pub(crate) async fn fetch_results(context: &Context, args: FetchResultsArgs) -> Result<(), Failure> {
     let mut signals = TerminationSignals::new()?;
     let (cleanup_guard, mut idle) = mpsc::channel(1);
     let fetched = tokio::select! {
@@ -45,12 +47,12 @@ pub(crate) async fn fetch_results(context: &Context, args: JobNameArgs) -> Resul
 
 async fn download_results(
     context: &Context,
-    args: JobNameArgs,
+    args: FetchResultsArgs,
     cleanup_guard: mpsc::Sender<()>,
 ) -> Result<(), Failure> {
     let name = args.job.as_deref();
     let mut reader = JobReader::find(context.client()?, name, true).await?.ok_or_else(|| left_queue_error(name))?;
-    let (results, since) = wait_for_results(&mut reader).await?;
+    let (results, has_failed) = wait_for_results(&mut reader).await?;
     if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
         let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
         return Err(Failure::other(format!("the host could not collect the results of {}: {why}", reader.key.job)));
@@ -59,13 +61,77 @@ async fn download_results(
     // The host reports which paths were requested. Validate them like `--fetch` arguments, because the host is not
     // trusted.
     let paths = results.results.iter().map(|path| resolve_fetch_path("", Path::new(&OsString::from_vec(path.clone()))));
-    let paths = paths.collect::<Result<_, _>>()?;
-    let directory = match ResultDirectory::load(&reader.key) {
-        Some(recorded) => recorded,
-        None => ResultDirectory::guess(&reader.key, reader.job().await.as_ref(), since),
-    };
-    let (wanted, destination) = directory.prepare_fetch(&reader.key, paths);
+    let paths: Vec<_> = paths.collect::<Result<_, _>>()?;
 
+    let (directory, copy) = match &args.to {
+        Some(to) => (ResultDirectory::at(create_directory(to)?, &reader.key), None),
+        None => default_directories(&reader).await,
+    };
+
+    // The worker's warnings are the same for both directories, so they are printed only once.
+    let mut is_stored = true;
+    if let Some(copy) = copy {
+        let target = copy.prepare_fetch(&reader.key, paths.clone(), has_failed);
+        let copied = download(&mut reader, &results, target, false, cleanup_guard.clone()).await;
+        is_stored =
+            copied.and_then(|copied| copied.errors.finish(copied.missing > 0)).inspect_err(Failure::print).is_ok();
+    }
+    let target = directory.prepare_fetch(&reader.key, paths, has_failed);
+    let Download { fetched, missing, errors } = download(&mut reader, &results, target, true, cleanup_guard).await?;
+
+    is_stored &= missing == 0;
+    if is_stored {
+        reader.confirm_stored(&results.id).await;
+    }
+    errors.finish(!is_stored || results.exit.as_ref().is_none_or(|exit| shell_status(exit) != 0))?;
+
+    let prefix =
+        args.to.as_deref().unwrap_or_else(|| if directory.is_current() { Path::new("") } else { &directory.path });
+    fetched.iter().try_for_each(|path| output::print_line(&shown(&prefix.join(path))))
+}
+
+/// Creates the directory that `--to` names, and returns its real path.
+fn create_directory(path: &Path) -> Result<PathBuf, Failure> {
+    let created = fs::create_dir_all(path).and_then(|()| fs::canonicalize(path));
+    created.map_err(|error| Failure::usage(format!("--to {}: cannot create that directory: {error}", shown(path))))
+}
+
+/// Returns the directory in which a job's results belong, and a second one that gets a copy. That is the current
+/// directory if it is empty, because scripts for release 0.4.0 collect each job's results in a new directory.
+async fn default_directories(reader: &JobReader) -> (ResultDirectory, Option<ResultDirectory>) {
+    let directory = ResultDirectory::of_detached_job(&reader.key, reader.job()).await;
+    let current = current_directory();
+    if directory.path == current {
+        return (directory, None);
+    }
+
+    let is_empty = fs::read_dir(&current).is_ok_and(|mut entries| entries.next().is_none());
+    let gets_copy = is_empty && current.is_absolute() && !current.starts_with(&directory.path);
+    let also = if gets_copy { ", and this empty directory gets a copy" } else { "" };
+    print_note(format_args!(
+        "remuda: the files go to {}{also}; --to chooses another directory",
+        shown(&directory.path)
+    ));
+    (directory, gets_copy.then(|| ResultDirectory::at(current, &reader.key)))
+}
+
+/// A finished download of a job's results.
+struct Download {
+    /// The paths that were written.
+    fetched: Vec<PathBuf>,
+    /// The number of files that could not be written.
+    missing: u64,
+    errors: CopyErrors,
+}
+
+/// Downloads the files that the command `results` has collected into one directory.
+async fn download(
+    reader: &mut JobReader,
+    results: &JobCommand,
+    (wanted, destination): (Wanted, Destination),
+    prints_worker_warnings: bool,
+    cleanup_guard: mpsc::Sender<()>,
+) -> Result<Download, Failure> {
     let errors = CopyErrors::default();
     let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let writing = spawn_copy_thread(Some(cleanup_guard), &errors, move |report| {
@@ -99,6 +165,7 @@ async fn download_results(
 
     String::from_utf8_lossy(&stderr)
         .lines()
+        .filter(|_| prints_worker_warnings)
         .for_each(|line| errors.report(remuda_daemon::escape::line(line).into_owned()));
 
     let was_interrupted = results.exit.as_ref().is_none_or(|exit| exit.signal != 0);
@@ -114,25 +181,19 @@ async fn download_results(
         ),
         _ => copy_failure(&error),
     })?;
-
-    if missing == 0 {
-        reader.confirm_stored(&results.id).await;
-    }
-    errors.finish(missing > 0 || results.exit.as_ref().is_none_or(|exit| shell_status(exit) != 0))?;
-
-    let prefix = if directory.is_current() { Path::new("") } else { &directory.path };
-    fetched.iter().try_for_each(|path| output::print_line(&shown(&prefix.join(path))))
+    Ok(Download { fetched, missing, errors })
 }
 
-/// Waits for a detached job to finish. Returns the command that collected its `--fetch` files on the worker, and the
-/// job's start time.
-async fn wait_for_results(reader: &mut JobReader) -> Result<(JobCommand, SystemTime), Failure> {
+/// Waits for a detached job to finish. Returns the command that collected its `--fetch` files on the worker, and
+/// whether the job's own command has failed or was lost.
+async fn wait_for_results(reader: &mut JobReader) -> Result<(JobCommand, bool), Failure> {
     let mut line = StatusLine::default();
     loop {
         let listed = reader.commands().await?;
-        let began = listed.commands.first().and_then(|first| first.started_at?.try_into().ok());
+        let exit = listed.commands.iter().find(|command| command.id.is_empty()).and_then(|own| own.exit.as_ref());
+        let has_failed = exit.is_none_or(|exit| shell_status(exit) != 0);
         match listed.commands.into_iter().find(|command| !command.results.is_empty() && !command.running) {
-            Some(results) => return Ok((results, began.unwrap_or(SystemTime::UNIX_EPOCH))),
+            Some(results) => return Ok((results, has_failed)),
             None if listed.over => {
                 let job = &reader.key.job;
                 let why = "files are only kept by `run --detach --fetch`, and older agents discard them if the job is \
