@@ -361,7 +361,7 @@ async fn exchange_project<T: Send + 'static>(
     execution: &Execution,
     exchange: impl FnOnce((ChunkReader, ChunkWriter), &mut Report) -> std::io::Result<T> + Send + 'static,
 ) -> Result<Option<T>, Failure> {
-    if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject {})) }).await? {
+    if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject::default())) }).await? {
         return Ok(None);
     }
     let errors = CopyErrors::default();
