@@ -97,7 +97,10 @@ pub(crate) use serve::supervise;
 pub use spec::HelperWork;
 #[cfg(test)]
 pub(crate) use spec::write_spec_for_test;
-pub(crate) use spec::{chown_extra_directories, configured_environment, extra_directories, has_prepared_execution};
+pub(crate) use spec::{
+    chown_extra_directories, configured_environment, extra_directories, forget_shared_namespaces,
+    has_prepared_execution,
+};
 pub use spool::Chunk;
 #[cfg(test)]
 pub(crate) use streams::read_output;
@@ -153,6 +156,8 @@ pub struct JobSpec {
     pub cache: String,
     /// Whether to start with an empty cache.
     pub no_cache: bool,
+    /// The options of a project sync, if the command is one.
+    pub project: remuda_wire::agent::v1::ReceivedProject,
     /// The fresh root file system in which to run the lease's commands. It is ignored if an earlier command of the
     /// lease has started without one.
     pub root: Option<RootSpec>,

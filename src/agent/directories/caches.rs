@@ -5,6 +5,9 @@
 //! directory if the job has a project. HOME as a whole is never kept, because it also holds credentials. Parts are
 //! moved by renaming, so their size does not affect the time taken.
 //!
+//! A cache has one working directory for each checkout of the project, so that build products stay with the checkout
+//! that made them. Each is stored together with the index of the files that were sent into it.
+//!
 //! ```text
 //!   kept/caches/<id> ──take──> leases/<epoch>/cache ──> its parts into home/ and work
 //!   kept/caches/<id> <──keep── leases/<epoch>/cache <── back from there, once the job's processes are gone
@@ -19,8 +22,10 @@
 //!   is possible, nothing is cached.
 //! * No symlink is followed on the path to a part, and only directories are kept, because a job could plant a link to
 //!   another job's cache.
+//! * A working directory is never reused without its index, because a file that is no longer sent would stay in it.
 //! * After a reboot, a cache is only used if it is known to have been synced to disk.
 
+use std::cmp::Reverse;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -28,12 +33,13 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use remuda_wire::agent::v1::ReceivedProject;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 use crate::host::{JOB_OUTCOME_FILE, LeasePaths, WorkerPaths};
 use crate::os::{process, record};
-use crate::{failpoint, sandbox};
+use crate::{failpoint, sandbox, supervisor};
 
 /// The directories in HOME that are cached. Most tools use the first one, and others can be configured to.
 const CACHED_HOME_DIRECTORIES: [&str; 8] = [
@@ -48,15 +54,29 @@ const CACHED_HOME_DIRECTORIES: [&str; 8] = [
 ];
 /// The cached directory in HOME that many tools share, each with its own subdirectory.
 pub(crate) const SHARED_CACHE_DIRECTORY: &str = ".cache";
-/// The name of the subdirectory of a cache that holds the job's working directory.
-const CACHED_WORK_DIRECTORY: &str = "work";
+/// The name of a lease's working directory. In a cache, the names of stored working directories start with it.
+const WORK_DIRECTORY: &str = "work";
+/// The maximum number of working directories in a cache. Without it, a CI system that makes a clone for every job would
+/// add directories that all have to be measured after each job.
+const MAX_CHECKOUTS: usize = 16;
+/// The directory in HOME in which a project sync keeps its index.
+const INDEX_DIRECTORY: &str = ".cache/remuda";
+/// The name of the index in that directory.
+const INDEX_FILE: &str = "project";
+/// The name under which the index's directory is kept inside a stored working directory.
+const STORED_INDEX_DIRECTORY: &str = ".remuda-index";
 /// The file in a cache that holds its [`CacheRecord`].
 const RECORD_FILE: &str = "record.json";
 /// The file in a cache that records the measured sizes of its contents, as [`CacheSizes`].
 pub(crate) const CACHE_SIZES_FILE: &str = "measured.json";
 /// A marker file in the cache of a running job. It means that the client uploaded a project directory, so the job's
-/// working directory is cached too.
+/// working directory is cached too. It contains the name under which to store that directory.
 const PROJECT_UPLOADED_MARKER: &str = "has-project";
+/// A marker file in the cache of a running job, which means that the project's index was lost during the job.
+const INDEX_LOST_MARKER: &str = "index-lost";
+/// A marker file in the cache of a running job. It means that the working directory came from the cache, and that
+/// nothing but project syncs has run in it since.
+const PROJECT_UNUSED_MARKER: &str = "project-unused";
 /// The directory in the cache store that holds entries awaiting deletion.
 pub(crate) const TRASH_DIRECTORY: &str = "trash";
 
@@ -64,6 +84,7 @@ pub(crate) const TRASH_DIRECTORY: &str = "trash";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CacheRecord {
     /// The cache's name, made of the job's team and its job key, a name that the client gives to related jobs.
+    /// After a reset of the key's caches, it includes `#` and a number.
     name: String,
     /// The user that owns the cache's files.
     uid: Option<u32>,
@@ -102,7 +123,10 @@ fn leased_cache_path(lease: &LeasePaths) -> PathBuf {
     lease.folder().join("cache")
 }
 
+/// Returns where a cache is stored. The path does not depend on resets, so that a reset cache replaces the old one.
 fn stored_cache_path(worker_paths: &WorkerPaths, name: &str) -> PathBuf {
+    let (key, reset) = name.split_once('#').unwrap_or((name, ""));
+    let name = [key, reset.trim_start_matches(|character: char| character.is_ascii_digit())].concat();
     cache_store_path(&worker_paths.folder()).join(&blake3::hash(name.as_bytes()).to_hex()[..32])
 }
 
@@ -126,13 +150,13 @@ pub(crate) fn supports_caches(worker_paths: &WorkerPaths) -> bool {
 /// Safe to retry after a failure or crash.
 ///
 /// If `is_wanted` is `false`, the stored cache is discarded and the lease starts with an empty one. `uid` is the job's
-/// user.
+/// user, and `project` is the request of the first command, if that is a project sync.
 pub(crate) fn move_cache_to_lease(
     lease: &LeasePaths,
     name: &str,
     uid: Option<u32>,
     is_wanted: bool,
-    has_project: bool,
+    project: Option<ReceivedProject>,
 ) -> io::Result<()> {
     let roots = lease.roots();
     let leased_cache = leased_cache_path(lease);
@@ -173,17 +197,77 @@ pub(crate) fn move_cache_to_lease(
     }
 
     // A job without a project starts in an empty directory.
-    if has_project {
-        ignore_not_found(fs::rename(leased_cache.join(CACHED_WORK_DIRECTORY), lease.work()))
-    } else {
-        Ok(())
+    project.map_or(Ok(()), |project| restore_project(lease, &stored_work_name(project), uid))
+}
+
+/// Returns the name under which a cache holds the working directory of a project's checkout.
+fn stored_work_name(project: ReceivedProject) -> String {
+    match project.checkout {
+        0 => WORK_DIRECTORY.to_owned(),
+        checkout => format!("{WORK_DIRECTORY}-{checkout:016x}"),
     }
 }
 
-/// Records that the client uploaded a project directory under this lease, so that the job's working directory is
-/// cached. Does nothing if the lease has no cache.
-pub(crate) fn record_project_uploaded(lease: &LeasePaths) -> io::Result<()> {
-    ignore_not_found(record::create_private_file(&leased_cache_path(lease).join(PROJECT_UPLOADED_MARKER)).map(drop))
+fn has_project_index(lease: &LeasePaths) -> bool {
+    lease.home().join(INDEX_DIRECTORY).join(INDEX_FILE).symlink_metadata().is_ok()
+}
+
+/// Moves a stored working directory and its index into a lease, or discards the directory if it has no index.
+fn restore_project(lease: &LeasePaths, name: &str, uid: Option<u32>) -> io::Result<()> {
+    let store = cache_store_path(&lease.roots().folder());
+    let work = leased_cache_path(lease).join(name);
+    if !work.try_exists()? {
+        return Ok(());
+    }
+
+    // Releases before 0.6.0 left the index in `.cache`, so it is already in place.
+    if work.join(STORED_INDEX_DIRECTORY).symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        let shared = lease.home().join(SHARED_CACHE_DIRECTORY);
+        fs::create_dir_all(&shared)?;
+        sandbox::chown_to_job_user(&shared, uid)?;
+        move_to_trash(&store, &lease.home().join(INDEX_DIRECTORY))?;
+        fs::rename(work.join(STORED_INDEX_DIRECTORY), lease.home().join(INDEX_DIRECTORY))?;
+    }
+    if !has_project_index(lease) {
+        tracing::info!(worker = lease.roots().worker(), "discarding a cached project whose index was deleted");
+        return move_to_trash(&store, &work);
+    }
+
+    fs::rename(work, lease.work())?;
+    record::create_private_file(&leased_cache_path(lease).join(PROJECT_UNUSED_MARKER)).map(drop)
+}
+
+/// Updates a lease's cache for a command that is about to start, and does nothing if there is none. `project` is the
+/// command's request if it is a project sync, after which the job's working directory is cached.
+pub(crate) fn prepare_for_command(lease: &LeasePaths, project: Option<ReceivedProject>) -> io::Result<()> {
+    let marker = |name: &str| leased_cache_path(lease).join(name);
+    let Some(project) = project else { return ignore_not_found(fs::remove_file(marker(PROJECT_UNUSED_MARKER))) };
+
+    if project.discard_cached && fs::remove_file(marker(PROJECT_UNUSED_MARKER)).is_ok() {
+        return discard_working_directory(lease);
+    }
+    ignore_not_found(match marker(PROJECT_UPLOADED_MARKER).exists() {
+        false => fs::write(marker(PROJECT_UPLOADED_MARKER), stored_work_name(project)),
+        true if has_project_index(lease) => Ok(()),
+        true => fs::write(marker(INDEX_LOST_MARKER), ""),
+    })
+}
+
+/// Empties a lease's working directory by renaming, which works even if it holds files that nobody here may delete.
+fn discard_working_directory(lease: &LeasePaths) -> io::Result<()> {
+    let store = cache_store_path(&lease.roots().folder());
+    tracing::info!(worker = lease.roots().worker(), "discarding a cached project that an upload could not update");
+
+    // Keep the directory itself if possible, because a fresh root has it mounted.
+    let entries = fs::read_dir(lease.work()).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    if entries.and_then(|entries| entries.iter().try_for_each(|entry| move_to_trash(&store, &entry.path()))).is_ok() {
+        return Ok(());
+    }
+
+    // An unprivileged agent cannot move another user's directory, but it can move that directory's parent.
+    move_to_trash(&store, &lease.work())?;
+    fs::create_dir(lease.work())?;
+    ignore_not_found(supervisor::forget_shared_namespaces(lease))
 }
 
 /// Moves a lease's cache back to the worker's cache store and returns its name. Safe to retry after a failure or crash.
@@ -197,23 +281,14 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
         read_cache_record(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
     let Some(record) = record.filter(|_| supports_caches(roots)) else { return Ok(None) };
 
+    // The project goes first, because it takes its index out of `.cache`.
     let cache = open_directory(rustix::fs::CWD, &leased_cache)?;
+    store_project(lease, &cache)?;
     for path in CACHED_HOME_DIRECTORIES.map(Path::new) {
         // A part that is inaccessible or not a directory is deleted with the lease.
         let _ = move_into_cache(&lease.home(), path, &cache, &cached_directory_name(path));
         failpoint::hit("agent.cache.after_part_kept");
     }
-
-    if leased_cache.join(PROJECT_UPLOADED_MARKER).exists() && lease.work().exists() {
-        ignore_not_found(fs::rename(leased_cache.join(CACHED_WORK_DIRECTORY), lease.folder().join("earlier-work")))?;
-        if let Ok(work) =
-            move_into_cache(&lease.folder(), Path::new(CACHED_WORK_DIRECTORY), &cache, CACHED_WORK_DIRECTORY)
-        {
-            // The outcome file applies only to the job that wrote it.
-            let _ = rustix::fs::unlinkat(work, JOB_OUTCOME_FILE, AtFlags::empty());
-        }
-    }
-    ignore_not_found(fs::remove_file(leased_cache.join(PROJECT_UPLOADED_MARKER)))?;
 
     let record = CacheRecord { used: SystemTime::now(), ..record };
     record::write(&leased_cache.join(RECORD_FILE), &record)?;
@@ -225,6 +300,37 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
     failpoint::hit("agent.cache.before_kept");
     fs::rename(&leased_cache, &kept)?;
     Ok(Some(record.name))
+}
+
+/// Moves a lease's working directory and its index into the lease's cache, if a project was uploaded.
+fn store_project(lease: &LeasePaths, cache: &OwnedFd) -> io::Result<()> {
+    let store = cache_store_path(&lease.roots().folder());
+    let leased_cache = leased_cache_path(lease);
+    let Ok(name) = fs::read_to_string(leased_cache.join(PROJECT_UPLOADED_MARKER)) else { return Ok(()) };
+    // The marker is empty if an earlier release started the job.
+    let name = if name.is_empty() { WORK_DIRECTORY } else { &name };
+
+    if lease.work().exists() {
+        move_to_trash(&store, &leased_cache.join(name))?;
+        let stored = move_into_cache(&lease.folder(), Path::new(WORK_DIRECTORY), cache, name).and_then(|work| {
+            // The outcome file applies only to the job that wrote it.
+            let _ = rustix::fs::unlinkat(&work, JOB_OUTCOME_FILE, AtFlags::empty());
+            move_into_cache(&lease.home(), Path::new(INDEX_DIRECTORY), &work, STORED_INDEX_DIRECTORY)
+        });
+        if stored.is_err() || leased_cache.join(INDEX_LOST_MARKER).exists() {
+            tracing::info!(worker = lease.roots().worker(), "not caching a project whose index was deleted");
+            move_to_trash(&store, &leased_cache.join(name))?;
+        }
+    }
+    for marker in [PROJECT_UPLOADED_MARKER, INDEX_LOST_MARKER, PROJECT_UNUSED_MARKER] {
+        ignore_not_found(fs::remove_file(leased_cache.join(marker)))?;
+    }
+
+    // Storing the index has updated the directory's time, so the least recently used ones come last.
+    let mut checkouts: Vec<_> = fs::read_dir(&leased_cache)?.flatten().collect();
+    checkouts.retain(|entry| entry.file_name().to_string_lossy().starts_with(WORK_DIRECTORY));
+    checkouts.sort_by_cached_key(|entry| Reverse(entry.metadata().and_then(|found| found.modified()).ok()));
+    checkouts.iter().skip(MAX_CHECKOUTS).try_for_each(|entry| move_to_trash(&store, &entry.path()))
 }
 
 /// Makes a lease's cache be deleted with the lease, instead of being stored. Returns `true` if the lease had a cache.
@@ -256,7 +362,7 @@ pub(crate) fn move_to_trash(store: &Path, path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path).is_err() {
         return Ok(());
     }
-    fs::create_dir_all(store.join(TRASH_DIRECTORY))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(store.join(TRASH_DIRECTORY))?;
     ignore_not_found(fs::rename(path, store.join(TRASH_DIRECTORY).join(uuid::Uuid::new_v4().simple().to_string())))
 }
 

@@ -173,6 +173,12 @@ const SHARED_LEASE_SETUP_FILE: &str = "rooms.json";
 /// The file in a lease's directory that identifies the namespaces that its commands share.
 const NAMESPACES_FILE: &str = "namespaces";
 
+/// Makes a lease's next command create new namespaces, because a directory that the old ones show has been replaced. No
+/// command may be running.
+pub(crate) fn forget_shared_namespaces(lease: &LeasePaths) -> io::Result<()> {
+    fs::remove_file(lease.folder().join(NAMESPACES_FILE))
+}
+
 fn read_shared_lease_setup(lease: &LeasePaths) -> Option<SharedLeaseSetup> {
     // An unreadable record was truncated by a power cut, after which there is nothing left to share.
     let read = |name: &str| record::read::<SharedLeaseSetup>(&lease.folder().join(name)).ok().flatten();

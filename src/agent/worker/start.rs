@@ -53,13 +53,13 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
 }
 
 fn restore_caches(lease: &LeasePaths, job: &JobSpec, is_first_command: bool) -> std::io::Result<()> {
-    let is_project = job.helper == Some(HelperWork::Copy(Task::Project));
+    let project = (job.helper == Some(HelperWork::Copy(Task::Project))).then_some(job.project);
     if is_first_command && !job.cache.is_empty() && caches::supports_caches(lease.roots()) {
         let uid = job.root.as_ref().map(|root| root.ids).or(lease.roots().uid());
         // What one image's tools have built may not work with another's. A tag that moves keeps its caches.
         let image = job.root.as_ref().and_then(|root| root.image.as_ref());
         let name = image.map_or_else(|| job.cache.clone(), |image| format!("{}@{}", job.cache, image.name));
-        caches::move_cache_to_lease(lease, &name, uid, !job.no_cache, is_project)?;
+        caches::move_cache_to_lease(lease, &name, uid, !job.no_cache, project)?;
     }
-    if is_project { caches::record_project_uploaded(lease) } else { Ok(()) }
+    caches::prepare_for_command(lease, project)
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use prost::Message as _;
-use remuda_wire::agent::v1::ExecuteRequest;
 use remuda_wire::agent::v1::file_copy::Direction;
+use remuda_wire::agent::v1::{ExecuteRequest, ReceivedProject};
 use remuda_wire::reasons;
 use tonic::Status;
 use tracing::Instrument as _;
@@ -118,7 +118,12 @@ impl Executions {
         let root = requested_root.map(Ok).or_else(pool_root).transpose();
         let timeout = request.timeout.and_then(|timeout| timeout.try_into().ok());
         let stop_grace = Duration::from_millis(assigned.stop_grace);
+        let project = match request.copy.and_then(|copy| copy.direction) {
+            Some(Direction::Project(project)) => project,
+            _ => ReceivedProject::default(),
+        };
         let spec = JobSpec {
+            project,
             time_limit: timeout.map(|timeout| TimeLimit { timeout, stop_grace }),
             stop_grace,
             root: root.map_err(|error| internal_error(&error))?,
