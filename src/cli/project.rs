@@ -18,6 +18,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
+use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use remuda_daemon::atomic_file::Durability;
@@ -29,6 +30,7 @@ use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
 use crate::error::Failure;
 use crate::output::streams::print_note;
 use crate::state::atomic_file;
+pub(crate) use git::list_committed;
 use repository::Store;
 pub(crate) use snapshot::Snapshot;
 
@@ -45,8 +47,7 @@ pub(crate) struct Project {
     pub(crate) top: PathBuf,
     /// The directory that the user named, relative to the project root. Commands start there.
     pub(crate) work_dir: String,
-    /// The value of the `job-key` label for this project's jobs. Workers keep their cached copy of the project under
-    /// this key.
+    /// The value of the `job-key` label for this project's jobs. Workers keep their caches under this key.
     pub(crate) key: String,
     has_git: bool,
     /// Whether the project's root is the root of a git work tree.
@@ -129,6 +130,22 @@ impl Project {
         }
     }
 
+    /// Returns the number that identifies this checkout's build products on a worker. It is never 0. A new clone at the
+    /// same path gets another number, if the file system records when files were created.
+    pub(crate) fn checkout_id(&self) -> u64 {
+        let root = if self.is_repository { self.top.join(".git") } else { self.top.clone() };
+        let created = fs::symlink_metadata(root).and_then(|found| found.created()).ok();
+        let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+
+        let hash = blake3::keyed_hash(directory_id(&self.top).as_bytes(), &created.as_nanos().to_le_bytes());
+        u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes")).max(1)
+    }
+
+    /// Returns `true` if this is a git clone in which nothing has been committed, merged or stashed.
+    pub(crate) fn is_new_clone(&self) -> bool {
+        self.has_git && git::is_new_clone(&self.top)
+    }
+
     /// Fails if the directory that the user named is gone. An upload skips missing files, so it would send nothing.
     pub(crate) fn require_directory(&self) -> Result<(), Failure> {
         let directory = self.top.join(&self.work_dir);
@@ -185,7 +202,7 @@ impl Project {
             top: self.top.clone(),
             paths,
             external: HashMap::new(),
-            list_committed: if self.has_git { git::list_committed } else { |_| HashSet::new() },
+            list_committed: |_| HashSet::new(),
             id: directory_id(&self.top).as_bytes().to_vec(),
             key,
             index,

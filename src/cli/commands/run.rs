@@ -41,7 +41,7 @@ use crate::output::waiting;
 use crate::signals::TerminationSignals;
 use crate::state::lease_file::LeaseFileGuard;
 use conclusion::{Conclusion, conclude, job_result};
-use copy::{JobFiles, print_progress};
+use copy::{JobFiles, Sharing, print_progress};
 pub(crate) use copy::{copy, fetch_results, send_project};
 pub(crate) use environment::parse_env_args;
 pub(crate) use exec::exec;
@@ -61,6 +61,7 @@ use status_file::StatusReport;
 use terminal::{pass_on_ctrl_c, start_and_forward_command};
 use worker_return::{CleaningWaitMode, return_worker};
 
+mod caches;
 mod conclusion;
 mod copy;
 mod environment;
@@ -124,7 +125,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
 
     let wait_timeout = waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT);
     let lease = tokio::select! {
-        lease = acquire_worker(&client, &wanted, &files, wait_timeout, args.ttl) => lease?,
+        lease = acquire_worker(&client, &wanted, &mut files, wait_timeout, args.ttl) => lease?,
         signal = signals.next() => {
             signals.finish_cancellation().await;
             return Ok(exit_status_for_signal(signal));
@@ -204,15 +205,25 @@ fn program_name(command: &[OsString]) -> &OsStr {
 async fn acquire_worker(
     client: &Client,
     wanted: &LeaseRequestArgs,
-    files: &JobFiles,
+    files: &mut JobFiles,
     wait: Duration,
     ttl: Option<Duration>,
 ) -> Result<Lease, Failure> {
     let mut request = leases::build_acquire_request(client, wanted, OsStr::new(""), wait, ttl).await?;
+    let has_labels = !request.job_labels.is_empty();
+    let has_job_key = request.job_labels.contains_key(JOB_KEY_LABEL);
     if let Some(project) = files.project() {
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
-    waiting::acquire_with_status(client, &request, 1, async |asked| client.acquire_reachable(asked, |_| ()).await).await
+
+    let lease =
+        waiting::acquire_with_status(client, &request, 1, async |asked| client.acquire_reachable(asked, |_| ()).await)
+            .await?;
+
+    let may_use_other_label = has_labels && files.project().is_some();
+    let has_chosen_key = has_job_key || (may_use_other_label && caches::uses_other_key_label(client, &lease).await);
+    files.sharing = if has_chosen_key { Sharing::JobKey } else { Sharing::Checkout };
+    Ok(lease)
 }
 
 /// Prepares the job's root file system, uploads the project and runs the command. Returns `None` if the job was

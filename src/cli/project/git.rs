@@ -182,9 +182,16 @@ pub(super) fn list_changes(git: &Git) -> Result<Vec<Change>, Failure> {
     Ok(listed.split(|byte| *byte == 0).filter_map(parse).collect())
 }
 
+/// Returns `true` if nothing has happened in a work tree's repository but its clone and one checkout, as in a CI job.
+pub(super) fn is_new_clone(top: &Path) -> bool {
+    let steps = Git::new(top).lines(&["reflog", "-3", "--format=%gs"], b"").unwrap_or_default();
+    let is_setup = |step: &String| step.starts_with("clone:") || step.starts_with("checkout:");
+    matches!(steps.len(), 1 | 2) && steps.iter().all(is_setup)
+}
+
 /// Lists the files under `top` that are the same as in `HEAD`, including those of submodules. A repository that git
 /// cannot read has no such files.
-pub(super) fn list_committed(top: &Path) -> HashSet<Vec<u8>> {
+pub(crate) fn list_committed(top: &Path) -> HashSet<Vec<u8>> {
     let mut committed = HashSet::new();
     let mut pending = vec![Vec::new()];
     while let Some(repository) = pending.pop() {

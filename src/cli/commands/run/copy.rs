@@ -44,13 +44,14 @@ mod paths;
 mod project;
 mod results;
 mod script;
+mod upload;
 
 use chunks::{ChunkReader, ChunkWriter};
 use errors::CopyErrors;
 use paths::{CopyDirection, CopyPaths};
-pub(crate) use project::send_project;
-pub(super) use project::{JobFiles, print_progress};
+pub(super) use project::{JobFiles, Sharing, print_progress};
 pub(crate) use results::fetch_results;
+pub(crate) use upload::send_project;
 
 /// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to distant
 /// workers.

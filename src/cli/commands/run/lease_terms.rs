@@ -50,7 +50,7 @@ impl LeaseTerms {
     }
 
     /// Fetches the pool's settings. Returns `None` if the cluster is unreachable or the caller may not read them.
-    async fn fetch_pool_spec(&self) -> Option<PoolSpec> {
+    pub(super) async fn fetch_pool_spec(&self) -> Option<PoolSpec> {
         let request = GetPoolRequest { name: self.pool.clone(), read: None };
         timeout(limits::REQUEST_TIMEOUT, self.client.request(request)).await.ok()?.ok()?.pool?.spec
     }

@@ -67,7 +67,7 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
         return Err(Failure::usage("either name a worker that you hold or pass options for leasing one, not both"));
     }
 
-    let shell = ShellOptions { id, command, files: JobFiles::new(directory.as_deref(), &git, &[])? };
+    let mut shell = ShellOptions { id, command, files: JobFiles::new(directory.as_deref(), &git, &[])? };
     let mut signals = TerminationSignals::new()?;
     if !wants_new {
         let held = tokio::select! {
@@ -99,7 +99,7 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
         lease = acquire_worker(
             &client,
             &wanted,
-            &shell.files,
+            &mut shell.files,
             waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT),
             None,
         ) => lease?,

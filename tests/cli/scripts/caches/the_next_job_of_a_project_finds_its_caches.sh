@@ -15,10 +15,33 @@ run . -- sh -c 'cd; mkdir -p .cargo/registry .m2/repository .npm .ssh
 run . -- sh -c 'cd; touch .cargo/mine .m2/mine && find . -type f ! -path "./.cache/remuda/*" | sort | xargs'
 #> ./.cargo/mine ./.cargo/registry/a ./.m2/mine ./.m2/repository/b ./.npm/c
 
-## another clone of the repository, as each job of a CI system makes one
-echo built > .gitignore; cp -r . ../clone; git remote add origin git@git.example:web/shop.git; run . -- touch built
-cd ../clone; git remote add origin https://job:secret@git.example/web/shop; run . -- ls -m
-#> README, built
+## another clone of the repository shares downloads, but not build products
+echo '*.o' > .gitignore; cp -r . ../clone; git remote add origin git@git.example:web/shop.git
+git -C ../clone remote add origin https://job:secret@git.example/web/shop
+run . -- sh -c 'touch shop.o; mkdir -p ~/.cache; touch ~/.cache/download'
+run ../clone -- sh -c 'ls -m; ls ~/.cache/d*; touch clone.o'; run . -- ls -m; run ../clone -- ls -m
+#> README
+#> {}/.cache/download
+#> README, shop.o
+#> README, clone.o
+
+## a chosen key shares build products, whichever label holds it
+echo '*.o' > .gitignore; cp -r . ../clone
+run . --job-label job-key=ci -- touch a.o; run ../clone --job-label job-key=ci -- ls -m
+#> README, a.o
+remuda pool update default --set faults.job_key=repository > /dev/null
+run . --job-label repository=shop -- touch b.o; run ../clone --job-label repository=shop -- ls -m
+#> README, b.o
+remuda pool update default --set faults.job_key=job-key > /dev/null
+
+## with a chosen key, a new clone rebuilds only what has changed
+printf 'all: a.o b.o\n%%.o: %%.c\n\t@echo $@; cp $< $@\n' > Makefile; echo '*.o' > .gitignore; touch a.c b.c
+clone() { commit; rm -rf ../ci; git clone -q . ../ci; touch -d '1 hour ago' ../ci/a.c; }
+build() { echo "[$(run ../ci --job-label job-key=clones -- make -s)]"; }
+{ clone; build; echo 1 > a.c; clone; build; build; } | xargs
+#> [a.o b.o] [a.o] []
+echo 2 > a.c; clone; remuda acquire --wait 20s --job-label job-key=clones -- remuda exec ../ci -- make -s
+#> a.o
 
 ## a job with a key and no project has its caches, and an empty directory
 run --job-label job-key=nightly -- sh -c 'mkdir ~/.npm; touch ~/.npm/kept here'

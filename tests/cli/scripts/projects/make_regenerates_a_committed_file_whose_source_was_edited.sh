@@ -26,9 +26,13 @@ commit; edit p.y new 5; git add p.y; build
 rm -rf .git; edit p.y new 5; build
 #> new
 
-## a fresh clone has no order
+## a committed edit
 edit p.y new 5; commit; build
-#> old
+#> new
+
+## a committed edit, with a chosen job key
+edit p.y new 5; commit; remuda run . --job-label job-key=shop -- sh -c 'make -s; cat p.c'
+#> new
 
 ## in a submodule
 commit; git clone -q . ../lib; git -c protocol.file.allow=always submodule add -q $PWD/../lib lib; commit

@@ -42,12 +42,18 @@ impl CopyErrors {
     /// Returns the final result of a copy, which is an error if some file was not copied (`has_failed`). If exactly one
     /// problem was reported, it becomes that error's message, or is printed as a warning if the copy succeeded.
     pub(super) fn finish(&self, has_failed: bool) -> Result<(), Failure> {
-        let first = self.0.lock().first.take();
-        match first {
-            Some(line) if has_failed => return Err(Failure::other(line)),
-            Some(line) => print_note(format_args!("warning: {line}")),
-            None => {}
+        if has_failed {
+            return Err(self.failure());
         }
-        if has_failed { Err(Failure::other("some files were not copied: see the messages above")) } else { Ok(()) }
+        if let Some(line) = self.0.lock().first.take() {
+            print_note(format_args!("warning: {line}"));
+        }
+        Ok(())
+    }
+
+    /// Returns the error of a copy that has failed.
+    pub(super) fn failure(&self) -> Failure {
+        let first = self.0.lock().first.take();
+        Failure::other(first.unwrap_or_else(|| "some files were not copied: see the messages above".to_owned()))
     }
 }

@@ -14,27 +14,26 @@ use std::time::{Duration, Instant, SystemTime};
 
 use remuda_client::execution::Execution;
 use remuda_client::{CallOptions, Client, Error, Lease, LeaseKey, Outcome, reason};
-use remuda_transfer::project::{self, Destination, Progress, Sent, Source, Wanted, is_in_git_directory};
+use remuda_transfer::project::{self, Destination, Progress, Sent, Wanted, is_in_git_directory};
 use remuda_transfer::{Report, shown};
 use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{ExitStatus, FileCopy, ProjectOutcome, ReceivedProject, SentResults};
-use remuda_wire::v1::GetPoolRequest;
+use remuda_wire::v1::{GetPoolRequest, Job};
 use tokio::sync::mpsc;
 
-use super::chunks::{ChunkReader, ChunkWriter};
+use super::chunks::ChunkReader;
 use super::destination::ResultDirectory;
 use super::errors::CopyErrors;
-use super::{
-    CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, new_execution_id, read_remote_output,
-    send_chunks, spawn_copy_thread, wait_for_upload,
-};
+use super::upload::{Exchange, Upload, exchange_project};
+use super::{CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, read_remote_output, spawn_copy_thread};
 use crate::args::GitArgs;
-use crate::commands::run::shell_status;
+use crate::commands::run::lease_terms::fetch_job;
+use crate::commands::run::{JOB_KEY_LABEL, shell_status};
 use crate::error::Failure;
 use crate::output::formatting::{self, format_size};
 use crate::output::streams::print_note;
 use crate::output::terminal::{self, StatusLine};
-use crate::project::{Listing, Project, Snapshot, resolve_fetch_path};
+use crate::project::{Listing, Project, Snapshot, list_committed, resolve_fetch_path};
 use crate::signals::TerminationSignals;
 
 mod limits {
@@ -63,6 +62,19 @@ pub(in crate::commands::run) struct JobFiles {
     began: SystemTime,
     /// Whether the job starts without caches.
     pub(in crate::commands::run) no_cache: bool,
+    /// Which jobs see the project's build products.
+    pub(in crate::commands::run) sharing: Sharing,
+}
+
+/// Describes which jobs see the build products of a project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::commands::run) enum Sharing {
+    /// The job key was derived from the project, so only later jobs of the same checkout see them.
+    Checkout,
+    /// The user chose the job key, so all of its jobs see them.
+    JobKey,
+    /// Another command acquired the lease. It has either uploaded the project already, or chosen the job key.
+    HeldLease,
 }
 
 /// The details of an upload that are needed to print notes after the command has ended.
@@ -90,7 +102,7 @@ impl JobFiles {
         let results = fetch.iter().map(|typed| resolve_fetch_path(within, typed)).collect::<Result<_, _>>()?;
         let listed = project.as_ref().map(Project::list_files).transpose()?;
         let listed = listed.map(|listing| (Snapshot::take(&listing.source), listing, Instant::now()));
-        Ok(Self { project, listed, uploaded: None, results, began, no_cache: false })
+        Ok(Self { project, listed, uploaded: None, results, began, no_cache: false, sharing: Sharing::HeldLease })
     }
 
     pub(in crate::commands::run) fn project(&self) -> Option<&Project> {
@@ -139,8 +151,14 @@ impl JobFiles {
             }
         }
 
-        let source = listing.source;
-        ResultDirectory::save_upload(self.began, lease.key());
+        let mut source = listing.source;
+        if self.shares_with_other_clones(project, client, lease).await {
+            // Keeping the order in which git wrote the files would rebuild all that follow the first changed one.
+            source.list_committed = list_committed;
+        }
+        if self.sharing == Sharing::HeldLease {
+            ResultDirectory::save_upload(self.began, lease.key());
+        }
         let identity = (source.id.clone(), source.key);
         // The user may be sending the real `.git` through `.remudaignore`.
         let lacks_git = project.is_repository && !source.paths.iter().any(|path| is_in_git_directory(path));
@@ -148,16 +166,20 @@ impl JobFiles {
         let began = Instant::now();
         let progress = Arc::new(Progress::default());
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
-        let sent = tokio::select! {
-            sent = copy.run(async |execution, _| upload_project(
-                execution,
-                source,
-                Arc::clone(&progress),
-                warn_if_upload_is_large,
-            ).await) => sent?,
-            never = show_progress(lease, &progress) => match never {},
+        let checkout = if self.sharing == Sharing::Checkout { project.checkout_id() } else { 0 };
+        let mut upload = Upload::new(checkout);
+        let sent = loop {
+            let attempt = async |execution: &Execution, _| {
+                upload.attempt(execution, source.clone(), Arc::clone(&progress), warn_if_upload_is_large).await
+            };
+            let attempt = tokio::select! {
+                attempt = copy.run(attempt) => attempt?,
+                never = show_progress(lease, &progress) => match never {},
+            };
+            if let Some(sent) = upload.conclude(attempt, lease)? {
+                break sent;
+            }
         };
-        let sent = sent.ok_or_else(|| agent_too_old_error(lease))?;
         let took = began.elapsed();
 
         let is_slow = sent.changed == sent.files && took > limits::MAX_FILE_LIST_AGE && terminal::stderr_is_terminal();
@@ -187,6 +209,19 @@ impl JobFiles {
         Ok(Some(summary))
     }
 
+    /// Returns `true` if the project is a new clone whose job key lets it reuse the builds of other clones.
+    async fn shares_with_other_clones(&self, project: &Project, client: &Client, lease: &Lease) -> bool {
+        match self.sharing {
+            Sharing::Checkout => false,
+            Sharing::JobKey => project.is_new_clone(),
+            Sharing::HeldLease => {
+                let has_chosen_key =
+                    |job: Job| job.job_labels.get(JOB_KEY_LABEL).is_some_and(|key| *key != project.key);
+                project.is_new_clone() && fetch_job(client, lease.key()).await.is_some_and(has_chosen_key)
+            }
+        }
+    }
+
     /// Lists the cached files that a failed job reused from earlier jobs, and suggests `--no-cache`. Prints nothing if
     /// there are none or stderr is not a terminal.
     pub(in crate::commands::run) fn print_cache_hint(&self, lease: &Lease) {
@@ -209,10 +244,11 @@ impl JobFiles {
         let identity = uploaded.identity.clone();
         let fetched = self.results.clone();
         let listed = copy.run(async |execution, _| {
-            exchange_project(execution, move |streams, _| project::list_modified(identity, &fetched, streams)).await
+            let list = move |streams, _: &mut Report| project::list_modified(identity, &fetched, streams);
+            exchange_project(execution, ReceivedProject::default(), list).await
         });
         match listed.await {
-            Ok(Some(paths)) if !paths.is_empty() => {
+            Ok(Exchange::Done(paths)) if !paths.is_empty() => {
                 let paths = format_paths(&paths, "");
                 print_progress(lease, &format!("{paths} changed only on the worker; --fetch copies files back"));
             }
@@ -272,7 +308,7 @@ async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
     pool.and_then(|pool| pool.spec).is_some_and(|spec| spec.cache_bytes == 0)
 }
 
-fn agent_too_old_error(lease: &Lease) -> Failure {
+pub(super) fn agent_too_old_error(lease: &Lease) -> Failure {
     let message =
         format!("the agent of {} runs an earlier release, which supports neither projects nor --fetch", lease.worker());
     Error::local(reason::AGENT_TOO_OLD, tonic::Code::Unimplemented, Outcome::Absent, message).into()
@@ -329,54 +365,6 @@ fn warn_if_upload_is_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
             format_size(total)
         ));
     }
-}
-
-/// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
-pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
-    let execution = client.execution_with_id(lease.key(), new_execution_id("cp"))?;
-    upload_project(&execution, source, Arc::default(), |_| ())
-        .await?
-        .map(drop)
-        .ok_or_else(|| agent_too_old_error(lease))
-}
-
-/// A callback that receives the path and size of each file about to be uploaded.
-type UploadPlanCallback = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
-
-/// Uploads a project. Returns `None` if the agent is too old to support projects.
-async fn upload_project(
-    execution: &Execution,
-    source: Source,
-    progress: Arc<Progress>,
-    planned: UploadPlanCallback,
-) -> Result<Option<Sent>, Failure> {
-    exchange_project(execution, move |streams, report| project::send(source, streams, (&progress, planned), report))
-        .await
-}
-
-/// Starts the worker's side of the protocol that syncs a project directory. Runs the local side, `exchange`, in a
-/// thread with streams from and to the worker. Returns its result, or `None` if the agent is too old to support
-/// projects.
-async fn exchange_project<T: Send + 'static>(
-    execution: &Execution,
-    exchange: impl FnOnce((ChunkReader, ChunkWriter), &mut Report) -> std::io::Result<T> + Send + 'static,
-) -> Result<Option<T>, Failure> {
-    if !execution.copy(FileCopy { direction: Some(Direction::Project(ReceivedProject::default())) }).await? {
-        return Ok(None);
-    }
-    let errors = CopyErrors::default();
-    let (chunks, read) = mpsc::channel(1);
-    let (answers, answered) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
-    let sending = spawn_copy_thread(None, &errors, move |report| {
-        exchange((ChunkReader::new(answered), ChunkWriter(chunks)), report)
-    });
-    let received = read_remote_output(execution, &errors, async move |data| {
-        // If the thread stops accepting data, it has either finished or failed.
-        let _ = answers.send(data).await;
-        true
-    });
-    let sent = wait_for_upload(send_chunks(execution, read, sending), received).await?.map(|(sent, _)| sent);
-    errors.finish(sent.is_none()).map(|()| sent)
 }
 
 /// Downloads the files requested with `--fetch` and returns the paths written. Returns `None` if the agent is too old
