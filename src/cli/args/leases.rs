@@ -133,7 +133,7 @@ pub(crate) struct RunArgs {
     /// Stop the command once it has run for this long, even if it is detached. The exit status is then 124
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_timeout)]
     pub(crate) timeout: Option<Duration>,
-    /// Start with empty caches, replacing those that earlier jobs with the same `job-key` label left on the worker
+    /// Start with empty caches, and discard those that earlier jobs with the same `job-key` label left on any worker
     #[arg(long)]
     pub(crate) no_cache: bool,
     /// Set an environment variable for the command. NAME without a value forwards the local value. Can be repeated

@@ -215,6 +215,9 @@ async fn acquire_worker(
     if let Some(project) = files.project() {
         request.job_labels.entry(JOB_KEY_LABEL.to_owned()).or_insert_with(|| project.key.clone());
     }
+    if files.no_cache {
+        caches::request_reset(client, &mut request).await;
+    }
 
     let lease =
         waiting::acquire_with_status(client, &request, 1, async |asked| client.acquire_reachable(asked, |_| ()).await)
