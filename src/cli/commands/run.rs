@@ -144,7 +144,8 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
 
     // Store the lease so that `remuda exec` and `remuda shell` can find it while the job runs.
     let stored = LeaseFileGuard::new(lease.key());
-    let terms = LeaseTerms::new(&client, lease.worker());
+    let mut terms = LeaseTerms::new(&client, lease.worker());
+    terms.unfetched_job = (!args.detach && !files.results().is_empty()).then(|| lease.key().clone());
 
     let mut start_attempted = false;
     let running = upload_and_run(
@@ -172,6 +173,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         Ok(JobEnd::Signalled(..)) | Err(_) => Ok(()),
     };
     drop(stored);
+    terms.unfetched_job.take_if(|_| fetched.is_ok());
 
     report.exit = end.as_ref().ok().and_then(JobEnd::status).cloned();
     let wait = if args.wait_clean { CleaningWaitMode::Clean } else { CleaningWaitMode::for_job_files(&files) };

@@ -42,11 +42,13 @@ pub(super) struct LeaseTerms {
     client: Client,
     pool: String,
     began: Instant,
+    /// The lease of a job whose `--fetch` files are lost if it ends now.
+    pub(super) unfetched_job: Option<LeaseKey>,
 }
 
 impl LeaseTerms {
     pub(super) fn new(client: &Client, worker: &WorkerId) -> Self {
-        Self { client: client.clone(), pool: worker.pool().to_owned(), began: Instant::now() }
+        Self { client: client.clone(), pool: worker.pool().to_owned(), began: Instant::now(), unfetched_job: None }
     }
 
     /// Fetches the pool's settings. Returns `None` if the cluster is unreachable or the caller may not read them.
@@ -134,7 +136,8 @@ impl LeaseTerms {
         std::future::pending().await
     }
 
-    /// Appends a note about `lease.max` to the message `why` if the lease has lasted that long.
+    /// Appends a note about `lease.max` to the message `why` if the lease has lasted that long. If it has expired
+    /// earlier and taken the job's results with it, recommends `--detach` instead.
     async fn append_expiry_note(&self, why: String) -> String {
         match self.max_lease_duration().await {
             Some(max) if self.began.elapsed() + limits::CLOCK_SKEW_TOLERANCE >= max => {
@@ -144,8 +147,17 @@ impl LeaseTerms {
                     self.pool
                 )
             }
+            _ if self.has_lost_results_by_expiry().await => format!(
+                "{why}. The job's files were not fetched. Use --detach to keep them even if this machine sleeps or \
+                 goes offline"
+            ),
             _ => why,
         }
+    }
+
+    async fn has_lost_results_by_expiry(&self) -> bool {
+        let Some(key) = &self.unfetched_job else { return false };
+        fetch_job(&self.client, key).await.is_some_and(|job| job.state() == State::Expired)
     }
 
     async fn max_lease_duration(&self) -> Option<Duration> {

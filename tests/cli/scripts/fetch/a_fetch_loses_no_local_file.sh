@@ -79,6 +79,13 @@ touch later; quiet remuda fetch; ls -tm
 remuda acquire --wait 20s -- sh -c 'remuda exec . -- true; touch later; remuda exec --fetch d.o -- touch d.o'; ls -tm later d.o a.o
 #> later, d.o, a.o
 
+## a lease that expires before the fetch
+remuda run . --job asleep --ttl 2s --fetch out -- sh -c 'echo up; sleep 600' > ../up 2> ../errors & run=$!
+when '[ -s ../up ]'; kill -STOP $run; when 'remuda jobs asleep | grep -i expired'; kill -CONT $run; wait $run
+#> [exit 125]
+grep -m 1 -o 'Use --detach' ../errors
+#> Use --detach
+
 ## a cached build replaces a result that was fetched after it was built
 echo /out/ > .gitignore
 for mode in debug release debug; do
