@@ -18,8 +18,9 @@ use remuda_wire::agent::v1::{
     WriteInputRequest, WriteInputResponse, file_copy::Direction,
 };
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
-use remuda_wire::reasons;
 use remuda_wire::v1::GetLeaseRequest;
+use remuda_wire::{reasons, release};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -534,6 +535,7 @@ impl Execution {
         loop {
             let mut sent = Request::new(request());
             sent.set_timeout(timeout);
+            sent.metadata_mut().insert(release::HEADER, AsciiMetadataValue::from_static(release::CURRENT));
             let error = match self.agent_client() {
                 Err(error) => error,
                 Ok(agent) => match tokio::time::timeout(timeout, send(agent, sent)).await {
