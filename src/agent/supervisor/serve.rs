@@ -116,6 +116,7 @@ struct Supervisor {
     grace: Duration,
     /// The teardown that a forwarded signal has begun.
     teardown: Option<Teardown>,
+    late_output_limit: Option<Duration>,
     ending: Option<EndingJob>,
     /// The job's exit status, until it has been written to disk.
     pending_exit: Option<Exit>,
@@ -152,6 +153,7 @@ impl Supervisor {
             timeout: None,
             grace: spec.stop_grace.max(MIN_GRACE_PERIOD),
             teardown: None,
+            late_output_limit: spec.late_output_limit,
             ending: None,
             pending_exit: None,
             exited: false,
@@ -304,7 +306,10 @@ impl Supervisor {
         self.input.close();
         self.out.drain();
         self.err.drain();
-        let timer = LateOutputTimer::start(self.output_bytes(), Instant::now());
+        let mut timer = LateOutputTimer::start(self.output_bytes(), Instant::now());
+        if let Some(limit) = self.late_output_limit {
+            timer.expire(Instant::now() + limit);
+        }
         self.ending = Some(EndingJob { code, signal, took: self.begun.elapsed(), timer });
 
         if self.is_host_stopping.load(Ordering::SeqCst)

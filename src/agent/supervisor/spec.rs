@@ -95,6 +95,8 @@ pub(crate) struct ExecutionSpec {
     pub(super) time_limit: Option<TimeLimit>,
     #[serde(default)]
     pub(super) stop_grace: Duration,
+    #[serde(default)]
+    pub(super) late_output_limit: Option<Duration>,
     /// The number of bytes kept of each output stream. Records from older releases get the default.
     #[serde(default = "output_bytes")]
     pub(super) output_bytes: u64,
@@ -272,6 +274,7 @@ pub(super) fn build_execution_spec(
         terminal: job.terminal,
         time_limit: job.time_limit,
         stop_grace: job.stop_grace,
+        late_output_limit: job.late_output_limit,
         output_bytes: if job.terminal.is_some() { output_bytes.min(TERMINAL_OUTPUT_BYTES) } else { output_bytes },
         work: if job.folder.is_empty() { paths.work } else { paths.work.join(&job.folder) },
         folders: directories,

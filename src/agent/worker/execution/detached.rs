@@ -178,7 +178,7 @@ impl Executions {
 
         let mut backoff = BACKOFF;
         loop {
-            match self.start_in_task(request.clone()).await {
+            match self.start_in_task(request.clone(), None).await {
                 Ok(_) => return drop(wait_for_exit(&execution).await),
                 Err(status) if status.code() == Code::Unavailable => tokio::time::sleep(backoff.pause()).await,
                 Err(status) => {

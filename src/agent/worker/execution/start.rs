@@ -58,15 +58,23 @@ impl Executions {
     }
 
     /// Starts a command in a separate task, so that a caller that disconnects cannot leave the job half started.
-    pub(super) fn start_in_task(&self, request: ExecuteRequest) -> BoxFuture<'static, Result<StartOutcome, Status>> {
+    pub(super) fn start_in_task(
+        &self,
+        request: ExecuteRequest,
+        late_output_limit: Option<Duration>,
+    ) -> BoxFuture<'static, Result<StartOutcome, Status>> {
         let service = self.clone();
-        let starting =
-            self.workers.context().tasks.spawn(async move { service.start(request).await }.in_current_span());
+        let start = async move { service.start(request, late_output_limit).await };
+        let starting = self.workers.context().tasks.spawn(start.in_current_span());
         Box::pin(async move { starting.await.map_err(|error| internal_error(&io::Error::other(error)))? })
     }
 
     /// Starts a command if the worker's state machine admits it, unless it has already been started.
-    pub(super) async fn start(&self, request: ExecuteRequest) -> Result<StartOutcome, Status> {
+    pub(super) async fn start(
+        &self,
+        request: ExecuteRequest,
+        late_output_limit: Option<Duration>,
+    ) -> Result<StartOutcome, Status> {
         let ExecutionRef { proof, id } = check::validate_execute(&request)?;
         let proof = proof.clone();
         let id = id.map(str::to_owned);
@@ -127,6 +135,7 @@ impl Executions {
             time_limit: timeout.map(|timeout| TimeLimit { timeout, stop_grace }),
             stop_grace,
             root: root.map_err(|error| internal_error(&error))?,
+            late_output_limit,
             digest,
             terminal: request.terminal.map(terminal_size_from_proto),
             job: assigned.job_id,
