@@ -5,6 +5,7 @@ The local run uses a clean copy of the files that git sees. Each difference that
 """
 
 import os
+import re
 import shutil
 import subprocess
 import time
@@ -46,8 +47,7 @@ class Fetch:
     messages: str
     conflict_copies: dict
     backups: set
-    recent_contents: set
-    """The contents that the user has written since the previous job."""
+    has_failed: bool
 
     def says(self, path, text):
         return f"{path}: {text}" in self.messages
@@ -94,18 +94,15 @@ def check_file(path, file, fetch):
     is_users = file.before_fetch and file.before_fetch.contents.startswith(b"user") and file.before_fetch != file.sent
 
     if file.produced in (file.sent, None):
-        assert copy is None, f"needless copy: {path}"
         if file.sent and not file.produced:
             assert fetch.says(path, "was deleted by the job"), f"unreported deletion: {path}"
-        if file.after_fetch != file.before_fetch:
+        if copy or file.after_fetch != file.before_fetch:
             assert generate.is_ignored(path), f"a local change was undone: {path}"
-            if is_users:
-                assert file.before_fetch.contents not in fetch.recent_contents, (
-                    f"a leftover replaced a newer file: {path}"
-                )
-            if file.before_fetch:
-                assert file.before_fetch in fetch.backups, f"a leftover destroyed a local file: {path}"
+            assert not fetch.has_failed, f"a failed job delivered a leftover: {path}"
             assert fetch.says(path, "is left over"), f"unnamed leftover: {path}"
+        if file.before_fetch and file.after_fetch != file.before_fetch:
+            assert file.before_fetch in fetch.backups, f"a leftover destroyed a local file: {path}"
+            assert file.before_fetch == file.at_start, f"a leftover replaced a change made during the job: {path}"
         return
 
     assert not fetch.says(path, "is left over"), f"a result was taken for a leftover: {path}"
@@ -135,7 +132,6 @@ class Step:
         self.command = ["bash", "-c", generate.job(random)]
         self.start = random.choice([".", "sub"])
 
-        self.earlier_contents = {file.contents for file in snapshot(project).values()}
         generate.edit(random, project)
         self.at_start = snapshot(project)
         self.before_fetch = self.at_start
@@ -188,9 +184,9 @@ class Step:
         suffix = f".{self.name}"
         copies = {path.removesuffix(suffix): after.pop(path) for path in list(after) if path.endswith(suffix)}
         assert copies.keys() <= self.touched, "a conflict without a local change"
-        backups = Path(self.dev.environment["XDG_STATE_HOME"]).glob(f"remuda/replaced/{self.name}.*")
-        recent = {file.contents for file in self.before_fetch.values()} - self.earlier_contents
-        fetch = Fetch(messages, copies, {file for backup in backups for file in snapshot(backup).values()}, recent)
+        directories = {Path(path) for path in re.findall(r"was replaced; .* is in (/.*)", messages)}
+        backups = {file for directory in directories for file in snapshot(directory).values()}
+        fetch = Fetch(messages, copies, backups, has_failed=self.local.returncode != 0)
 
         trees = [self.at_start, self.sent, self.produced, self.before_fetch, after]
         for path in sorted(set().union(*trees)):
