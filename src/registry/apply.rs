@@ -36,6 +36,7 @@ mod new_cluster;
 mod obligations;
 mod operators;
 mod outages;
+mod outside_processes;
 mod pools;
 mod preemption;
 mod quarantine;

@@ -227,6 +227,8 @@ pub(crate) const POOL_ACTIVITY_LEVEL: u32 = 7;
 /// The feature level from which each reason that keeps a worker out of service is a separate record with its source, so
 /// that undoing one order leaves the others in force. From this level, a managed host also waits for former holders.
 pub const ORDER_SOURCES_LEVEL: u32 = 8;
+/// The feature level that added the pool settings `lease.unique_job_ids` and `cleaning.wait_for_processes`.
+pub const OWN_SCHEDULER_LEVEL: u32 = 8;
 /// The number of obligations at which a worker accepts no orders from further selections. They share the worker's row,
 /// which every change of its state rewrites.
 pub(crate) const OBLIGATIONS_PER_WORKER_MAX: usize = if cfg!(test) { 8 } else { 64 };

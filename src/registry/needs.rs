@@ -9,6 +9,7 @@
 //! * The work per pool grows with its waiting requests, label sets, agents, job keys and former holders, but not with
 //!   its workers.
 
+mod advice;
 mod agent_settings;
 mod verdict;
 
@@ -131,6 +132,8 @@ pub enum NeedKind {
     PoolChangePending,
     /// The pool has no worker in service, and was not scaled to zero on purpose or has jobs that it does not serve.
     NoWorkers,
+    /// A worker was offered again although a process that started during its lease still used its directories.
+    OutsideProcesses,
 }
 
 /// Additional details about a problem.
@@ -186,7 +189,7 @@ impl Need {
             NeedKind::ProbeSuspended | NeedKind::ResourceShared => 4,
             NeedKind::JobKeyFenced | NeedKind::AllJobsFailing => 3,
             NeedKind::WorkersOutOfService | NeedKind::HandoverWaiting | NeedKind::PoolChangePending => 2,
-            NeedKind::WorkersHeldBack => 1,
+            NeedKind::WorkersHeldBack | NeedKind::OutsideProcesses => 1,
         };
         kind * 1_000_000 + self.count.min(999_999)
     }

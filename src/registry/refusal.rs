@@ -445,6 +445,16 @@ pub enum Refusal {
         /// The worker that has the resource.
         owner: WorkerId,
     },
+    /// The pool sets `lease.unique_job_ids`, and the team has used this job ID.
+    #[error("pool {pool} accepts each job id only once, and {job} {by}")]
+    JobIdUsed {
+        /// The requested pool.
+        pool: PoolId,
+        /// The requested ID.
+        job: JobId,
+        /// The job that has the ID.
+        by: crate::model::job::JobIdUser,
+    },
 }
 
 impl Refusal {
@@ -467,6 +477,7 @@ impl Refusal {
                 | Self::LeaseEnded { .. }
                 | Self::StaleLease { .. }
                 | Self::Interrupted { .. }
+                | Self::JobIdUsed { .. }
         )
     }
 }

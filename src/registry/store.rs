@@ -11,6 +11,7 @@ mod handover;
 pub(crate) mod history;
 pub(crate) mod hosts;
 pub(crate) mod index;
+pub(crate) mod job_ids;
 pub(crate) mod job_index;
 pub(crate) mod load;
 pub(crate) mod outcomes;

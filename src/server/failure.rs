@@ -9,6 +9,7 @@ mod truncate;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use remuda_registry::job::JobIdUser;
 use remuda_registry::limits::WAITERS_PER_POOL_MAX;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{Outcome, Revision};
@@ -323,6 +324,15 @@ fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
         | Refusal::RequestIdReused { request } => failure.with("request_id", format_request_id(&request)),
         Refusal::WindowTooLong { request, latest } => {
             failure.with("request_id", format_request_id(&request)).with("latest_ms", latest.0)
+        }
+        Refusal::JobIdUsed { pool, job, by } => {
+            let failure = failure.about("remuda.v1.Pool", name::pool_name(&pool)).with("job_id", job);
+            let (state, worker, epoch) = match by {
+                JobIdUser::Waiting => return failure.with("state", "WAITING"),
+                JobIdUser::Running(worker, epoch) => ("RUNNING", worker, epoch),
+                JobIdUser::Ended(worker, epoch) => ("ENDED", worker, epoch),
+            };
+            failure.with("state", state).with("worker", name::worker_name(&worker)).with("epoch", epoch)
         }
         Refusal::WaiterNotFound { waiter } => failure.with("waiter", waiter),
         Refusal::TooManyOutcomes { limit } | Refusal::TooManyAccounts { limit } => failure.with("limit", limit),

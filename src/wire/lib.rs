@@ -64,6 +64,8 @@ pub use remuda_registry::limits::{
     CACHE_RESETS_LEVEL, EXTENSIONS_LEVEL, HOST_STATUS_LEVEL, HOSTS_LEVEL, UNREAD_RESULTS_MAX, class_limit,
 };
 pub use remuda_registry::sharing::MAKE_WAY_ACTOR;
+#[doc(hidden)]
+pub use remuda_registry::{job::REPLACES_LEASE_LABEL, plan::OUTSIDE_PROCESSES_STEP};
 
 /// The encoded descriptors of `remuda.v1`, `remuda.agent.v1` and their imports, used for gRPC reflection and JSON
 /// conversion.

@@ -212,7 +212,7 @@ mod tests {
     #[test]
     fn update_mask_copies_named_fields_and_clears_unset_ones() {
         let of = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
-        let lease = |ttl, max| Some(LeaseSettings { ttl, max, stop_grace: None });
+        let lease = |ttl, max| Some(LeaseSettings { ttl, max, ..Default::default() });
         let from = PoolSpec { max_uses: 9, lease: lease(of(1), of(2)), ..Default::default() };
         let onto = PoolSpec { priority_max: 7, max_age: of(5), lease: lease(of(3), of(4)), ..Default::default() };
         let made = copy_fields(NAME, &from, &onto, ["lease.ttl".to_owned(), "max_age".to_owned()].iter());

@@ -397,6 +397,10 @@ reasons! {
     NO_AVAILABLE_WORKER(NoAvailableWorker) ResourceExhausted Absent 1000
         "No matching worker is free, or a limit of the pool holds the job back."
         "Retry later, wait for longer, or add workers."
+    JOB_ID_USED(JobIdUsed) AlreadyExists Absent 0
+        "The pool sets `lease.unique_job_ids`, and your team has used this job id. The error names that job's `worker` \
+         and `epoch`, and its `state` is `WAITING`, `RUNNING` or `ENDED`."
+        "Give the job another id. If a second copy of your scheduler has leased the worker, leave the job to it."
     JOB_KEY_FENCED(JobKeyFenced) FailedPrecondition Absent 0
         "Jobs with this job key (the label that groups related jobs) are blocked because they left too many workers \
          dirty; the error names the workers."

@@ -323,6 +323,11 @@ state_reasons! {
         PoolChangePending POOL_CHANGE_PENDING
             "An agent's settings name another pool for a worker, but the worker is still leased out in its old pool."
             "Retire the worker with `remuda worker retire`, and then restart its agent."
+        OutsideProcesses OUTSIDE_PROCESSES
+            "A worker was offered again although a process that started during its lease still used its \
+             `cleaning.folders`. That process can change the next job's files."
+            "Set `cleaning.wait_for_processes = true` for the pool, unless its jobs wait for their own return from \
+             inside those directories."
     }
 }
 

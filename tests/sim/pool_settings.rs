@@ -33,6 +33,7 @@ pub(crate) fn draw(rng: &mut Rng) -> v1::PoolSpec {
         ttl: time(rng, SECOND, DAY),
         max: time(rng, SECOND, 30 * DAY),
         stop_grace: time(rng, 0, 10 * MINUTE),
+        ..Default::default()
     };
     let root = v1::RootSettings { from: "host".into(), timeout: time(rng, SECOND, DAY / 2), ..Default::default() };
     let cleaning = cleaning(rng);

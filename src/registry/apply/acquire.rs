@@ -17,6 +17,7 @@ use crate::event::{EventKind, WaiterEnd};
 use crate::frame::RequestMark;
 use crate::id::{RequestId, Token, WaiterId, WorkerId};
 use crate::limits;
+use crate::model::job::REPLACES_LEASE_LABEL;
 use crate::model::pool::{PoolSpec, bounds};
 use crate::model::request::{OutcomeRow, Record};
 use crate::model::worker::Cause;
@@ -57,6 +58,8 @@ impl Entry<'_> {
         let count = several.unwrap_or(1);
         let pending = pool.grants_pending;
         let spec = pool.spec.clone();
+        let replaced = acquire.job_labels.get(REPLACES_LEASE_LABEL).and_then(|epoch| epoch.parse().ok());
+        self.check_job_id(&acquire.pool, &acquire.job, &acquire.job_labels, replaced.map(Token))?;
         self.check_job_key(&acquire.pool, &acquire.job_labels)?;
         let place = self.queue_position(acquire, &spec);
         let held_back = self.check_sharing_limits(acquire, count, place)?;

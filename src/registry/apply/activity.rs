@@ -96,7 +96,7 @@ impl Entry<'_> {
     }
 
     /// Changes a pool's record, which is created on first use. Does nothing below the feature level that stores it.
-    fn edit_activity(&mut self, pool: &PoolId, change: impl FnOnce(&mut PoolActivity)) {
+    pub(super) fn edit_activity(&mut self, pool: &PoolId, change: impl FnOnce(&mut PoolActivity)) {
         if !self.has_feature_level(limits::POOL_ACTIVITY_LEVEL) {
             return;
         }

@@ -38,6 +38,7 @@ impl Entry<'_> {
             worker.record_recovery(&spec.maintenance, &spec.breaker, now);
             worker.edit_extensions(|fields| {
                 fields.uncleaned_job = None;
+                fields.lease_start = None;
                 fields.cleaning_until = None;
                 fields.failing_since = None;
             });

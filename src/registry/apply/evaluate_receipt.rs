@@ -15,7 +15,8 @@ use crate::limits;
 use crate::model::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
 use crate::model::health::{HealthAssessment, Measures, MissedMeasurement};
 use crate::model::plan::{
-    CheckOutcome, EncodedReceipt, Evidence, PlanStep, ReceiptView, StepKind, StepOutcome, StepView,
+    CheckOutcome, EncodedReceipt, Evidence, OUTSIDE_PROCESSES_STEP, PlanStep, ReceiptView, StepKind, StepOutcome,
+    StepView,
 };
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
@@ -72,8 +73,8 @@ pub(super) enum ReceiptSource {
 pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
     let good = |verdict| ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed };
     // Skip the health checks of an unclean worker, since they do not show the state that the next job would find.
-    if let Some(unclean) = evaluate_cleaning_steps(receipt, criteria).or_else(|| failed_custom_step(receipt, criteria))
-    {
+    let unclean = outside_processes(receipt, criteria).or_else(|| evaluate_cleaning_steps(receipt, criteria));
+    if let Some(unclean) = unclean.or_else(|| failed_custom_step(receipt, criteria)) {
         return unclean;
     }
     if criteria.stop_only.is_some() {
@@ -87,6 +88,31 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCrite
     };
     let unhealthy = failed_probe(receipt, criteria).or_else(|| first.map(|miss| threshold_failure(miss, criteria)));
     ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
+}
+
+/// Returns a failing evaluation if the pool waits for outside processes, and the agent has found some or has not looked.
+/// A user-written agent does not know the pool's directories, so it is exempt.
+fn outside_processes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
+    let is_required = criteria.spec.waits_for_processes()
+        && !criteria.spec.plan.folders.is_empty()
+        && criteria.stop_only.is_none()
+        && criteria.source != ReceiptSource::CustomAgent;
+    if !is_required {
+        return None;
+    }
+
+    let failed_step = || MaintenanceReason::CleaningFailed { step: OUTSIDE_PROCESSES_STEP.into() };
+    let (reason, evidence) = match receipt.steps.iter().find(|step| step.name == OUTSIDE_PROCESSES_STEP) {
+        Some(step) if step.left > 0 => (MaintenanceReason::LeftoverProcesses, step.evidence),
+        Some(step) if !step.observed => (failed_step(), step.evidence),
+        Some(_) => return None,
+        // The agent does not look after an earlier step has failed.
+        None if evaluate_cleaning_steps(receipt, criteria).is_some() => return None,
+        None => (failed_step(), "cleaning.wait_for_processes needs an agent of release 0.6.0 or later"),
+    };
+
+    let evidence = Some(Evidence(evidence.to_owned()));
+    Some(ReceiptEvaluation { verdict: Verdict::Unclean(reason), evidence, culprit: None, missed: criteria.missed })
 }
 
 /// Returns a failing evaluation for the first required cleaning step whose post-condition the agent did not observe, or

@@ -125,6 +125,7 @@ impl Entry<'_> {
         let detail =
             TransitionDetail { epoch: Some(epoch), job: Some(holder.job), because, ..TransitionDetail::default() };
         self.transition_worker(id, Step::Acquire, WorkerState::Busy(Box::new(lease)), detail);
+        self.state.index_job_ids_of_lease(id, true);
         if let Some(cache) = cache {
             self.state.remember_cache(id, cache);
         }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::event::Note;
-use crate::id::{JobId, SecretHash, Token, WorkerId};
+use crate::id::{JobId, PoolId, SecretHash, Token, WorkerId};
 use crate::limits;
 use crate::model::job::{ACQUIRED_AS_LABEL, EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit, Visitor};
 use crate::model::lease::JobOutcome;
@@ -13,6 +13,7 @@ use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::scheduling::affinity::TEAM_LABEL;
 use crate::scheduling::selector::Labels;
+use crate::store::job_ids::hash_job_id;
 use crate::violation::Violations;
 
 use super::entry::{Entry, validate_actor_and_reason};
@@ -53,6 +54,27 @@ impl Entry<'_> {
         })
     }
 
+    /// Refuses a job ID that the job's team has used, if the pool sets `lease.unique_job_ids`. The holder of a running
+    /// lease may use that lease's ID again, if it gives the lease's epoch as `own_lease`.
+    pub(super) fn check_job_id(
+        &self,
+        pool: &PoolId,
+        job: &JobId,
+        labels: &Labels,
+        own_lease: Option<Token>,
+    ) -> Result<(), Refusal> {
+        if !self.state.index.job_ids.contains_key(pool) {
+            return Ok(());
+        }
+
+        let id = hash_job_id(pool, job.as_str(), labels);
+        let is_own = own_lease.is_some_and(|epoch| self.state.lease_has_job_id(pool, id, epoch));
+        match self.state.job_id_user(pool, id).filter(|_| !is_own) {
+            Some(by) => Err(Refusal::JobIdUsed { pool: pool.clone(), job: job.clone(), by }),
+            None => Ok(()),
+        }
+    }
+
     pub(super) fn describe_job(
         &mut self,
         id: &WorkerId,
@@ -89,14 +111,17 @@ impl Entry<'_> {
         violations.check_name("job", job.as_str(), limits::ID_BYTES_MAX);
         violations.check_at_most("job_labels", labels.len(), limits::LABELS_MAX + 2);
         violations.into_result()?;
+        self.check_job_id(&id.pool, &job, &labels, Some(epoch))?;
 
         if job != lease.job || labels != *lease.job_labels {
             let labels = Arc::new(labels);
+            self.state.index_job_ids_of_lease(id, false);
             self.state.change_worker(id, |worker| {
                 if let WorkerState::Busy(lease) = &mut worker.state {
                     (lease.job, lease.job_labels) = (job.clone(), labels.clone());
                 }
             });
+            self.state.index_job_ids_of_lease(id, true);
             self.emit_worker_note(id, Note::JobDescribed { epoch, job, labels });
         }
         Ok(Outcome::JobDescribed { worker: id.clone(), epoch })

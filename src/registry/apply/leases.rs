@@ -199,6 +199,8 @@ impl Entry<'_> {
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEndDetails) -> Token {
         let now = self.now();
         let ended_job = self.ended_job(id, cause, &end);
+        self.state.index_job_ids_of_lease(id, false);
+        self.record_lease_start(id);
         self.begin_handover(id, cause, end.holder_stopped);
 
         let worker = self.state.workers.get(id).expect("the caller has found the worker");

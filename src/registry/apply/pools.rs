@@ -153,6 +153,7 @@ impl Entry<'_> {
         }
 
         let generation = self.save_new_generation(id, spec.clone(), actor);
+        self.state.apply_job_id_setting(id);
         self.reset_changed_breakers(id, &before, actor);
         let old_sharing = &before.placement.sharing;
         let new_sharing = &spec.placement.sharing;

@@ -172,6 +172,9 @@ impl Entry<'_> {
         if verdict == Verdict::Clean && self.state.workers.get(id).is_some_and(Worker::suspected) {
             self.state.change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.suspected = false));
         }
+        if verdict == Verdict::Clean {
+            self.record_ignored_processes(id, receipt);
+        }
         if let Some(declared) = receipt.declared {
             self.record_declaration(id, cleaning, declared);
         }

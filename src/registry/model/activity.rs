@@ -8,8 +8,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::PoolId;
+use crate::model::plan::Evidence;
 use crate::model::worker::RetiredReason;
 use crate::scheduling::selector::Selector;
+use crate::store::extensions::{Extensions, extension_fields};
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
@@ -27,6 +29,26 @@ pub(crate) struct PoolActivity {
     /// Whether the last working worker failed its checks, and none has passed since.
     pub(crate) is_failing: bool,
     pub(crate) ended_jobs: JobTotals,
+    pub(crate) extensions: Extensions<PoolActivityExtensions>,
+}
+
+extension_fields! {
+    /// The fields that a pool's record of activity has gained.
+    #[allow(unreachable_pub, reason = "the macro declares a public type")]
+    PoolActivityExtensions {
+        /// The latest processes that a cleaning found but did not wait for.
+        1 => outside_processes: Option<OutsideProcesses>,
+    }
+}
+
+/// Processes that still used a worker's `cleaning.folders` when its cleaning was accepted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OutsideProcesses {
+    /// The name of the worker.
+    pub(crate) worker: Arc<str>,
+    /// The agent's description of the processes.
+    pub(crate) evidence: Evidence,
+    pub(crate) at: LogTime,
 }
 
 /// A series of jobs that gave up waiting for a worker.

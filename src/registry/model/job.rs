@@ -3,6 +3,7 @@
 //! A job's commands and output are never stored in the registry. They may contain passwords, so they stay on the
 //! worker's host.
 
+use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,13 @@ pub const ACQUIRED_AS_LABEL: &str = "acquired-as";
 /// The job label by which a lease holder reports that the job failed or was cancelled. In the job history, it overrides
 /// the outcome that the holder reports when it gives the worker back, which may describe only the worker's condition.
 pub const RESULT_LABEL: &str = "job-result";
+
+/// The job label with which a client asks for a worker to replace one that it holds but cannot reach. Its value is the
+/// epoch of the lease that it holds, and it exempts the request from the pool's `lease.unique_job_ids`.
+pub const REPLACES_LEASE_LABEL: &str = "replaces-lease";
+
+/// The reason that is recorded for a job whose holder has started nothing.
+const NOT_STARTED_REASON: &str = "nothing was started";
 
 /// The exit code of a command whose output reader has gone away: 128 + SIGPIPE.
 const SIGPIPE_EXIT_CODE: u8 = 141;
@@ -58,6 +66,34 @@ pub struct EndedJob {
     pub ended_wall_ms: u64,
     /// The duration of the lease in log time.
     pub took: Millis,
+}
+
+impl EndedJob {
+    /// Returns `false` if the holder reported that it had started nothing.
+    pub(crate) fn has_started(&self) -> bool {
+        !matches!(&self.end, JobEnd::Stopped { actor, reason } if *actor == self.holder && &**reason == NOT_STARTED_REASON)
+    }
+}
+
+/// The job that has an ID which another request asks for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobIdUser {
+    /// The job is waiting for a worker.
+    Waiting,
+    /// The job holds this worker under this epoch.
+    Running(WorkerId, Token),
+    /// The job held this worker under this epoch.
+    Ended(WorkerId, Token),
+}
+
+impl fmt::Display for JobIdUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Waiting => f.write_str("is waiting for a worker"),
+            Self::Running(worker, epoch) => write!(f, "holds {worker} with epoch {epoch}"),
+            Self::Ended(worker, epoch) => write!(f, "held {worker} with epoch {epoch}, and has ended"),
+        }
+    }
 }
 
 /// The way in which a job ended.
@@ -97,7 +133,7 @@ impl JobEnd {
 
         match (cause, reported) {
             (_, (Some(JobOutcome::NotStarted), _)) => {
-                Self::Stopped { actor: lease.holder.clone(), reason: "nothing was started".into() }
+                Self::Stopped { actor: lease.holder.clone(), reason: NOT_STARTED_REASON.into() }
             }
             (Cause::Returned, (Some(JobOutcome::Success), Some(0 | SIGPIPE_EXIT_CODE))) => Self::Succeeded,
             (Cause::Returned, (Some(JobOutcome::DoNotReuse), Some(0))) => Self::Succeeded,

@@ -24,6 +24,10 @@ use crate::time::Millis;
 pub use crate::model::health::{Measures, Thresholds};
 pub use encoded::{CheckView, EncodedReceipt, ReceiptView, StepView};
 
+/// The name under which a receipt reports the processes that started during the lease and still use the pool's
+/// directories. The agent adds this step to every plan with such directories, and counts the processes as left.
+pub const OUTSIDE_PROCESSES_STEP: &str = "outside-processes";
+
 /// A pool's cleaning steps and the health probes that follow them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CleaningPlan {

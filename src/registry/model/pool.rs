@@ -100,6 +100,10 @@ extension_fields! {
     PoolSpecExtensions {
         /// The settings as the pool's owner gave them. See [`PoolSpec::given_settings`].
         1 => given: Option<Vec<u8>>,
+        /// See [`PoolSpec::has_unique_job_ids`].
+        2 => unique_job_ids: bool,
+        /// See [`PoolSpec::waits_for_processes`].
+        3 => wait_for_processes: bool,
     }
 }
 
@@ -225,8 +229,31 @@ impl PoolSpec {
         self.extensions.edit(|fields| fields.given = encoded);
     }
 
+    /// Returns `true` if the pool refuses a job ID that the same team has used before.
+    pub fn has_unique_job_ids(&self) -> bool {
+        self.extensions.unique_job_ids
+    }
+
+    /// Sets whether the pool refuses a job ID that the same team has used before.
+    pub fn set_unique_job_ids(&mut self, is_on: bool) {
+        self.extensions.edit(|fields| fields.unique_job_ids = is_on);
+    }
+
+    /// Returns `true` if a cleaning fails while a process that started during the lease uses the pool's directories.
+    pub fn waits_for_processes(&self) -> bool {
+        self.extensions.wait_for_processes
+    }
+
+    /// Sets whether a cleaning fails while a process that started during the lease uses the pool's directories.
+    pub fn set_wait_for_processes(&mut self, is_on: bool) {
+        self.extensions.edit(|fields| fields.wait_for_processes = is_on);
+    }
+
     /// Returns the feature level that the cluster needs before this spec may enter the log.
     pub fn feature_level(&self) -> u32 {
+        if self.has_unique_job_ids() || self.waits_for_processes() {
+            return limits::OWN_SCHEDULER_LEVEL;
+        }
         if !self.extensions.is_empty() {
             return limits::EXTENSIONS_LEVEL;
         }

@@ -83,6 +83,7 @@ codes! {
     HostsNotAdopted,
     PoolHasHosts,
     ResourceInUse,
+    JobIdUsed,
 }
 
 impl std::fmt::Display for RefusalCode {

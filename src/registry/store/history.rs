@@ -172,7 +172,7 @@ impl HistoryRows {
         let hash = changes.put_row(Tag::Job, |key| key.number(!return_id.0), job, 0);
         self.digest_delta = self.digest_delta.wrapping_add(hash);
         let hash = hash.to_le_bytes();
-        self.job_index.insert(return_id, job);
+        self.job_index.insert(return_id, job, &job.worker.name);
         let job_failed = job.end != JobEnd::Succeeded;
         self.open.insert(return_id, ReturnMetadata { job: hash, job_failed, ..ReturnMetadata::new(&job.worker) });
     }
@@ -262,7 +262,8 @@ impl HistoryRows {
             runs.push((Token(run), hash.to_le_bytes()));
         } else if table == Tag::Job {
             let (id, job) = row::decode_ended_job(key, value)?;
-            self.job_index.insert(id, &job);
+            let worker = workers.get(&job.worker).map_or(&job.worker, |worker| &worker.id);
+            self.job_index.insert(id, &job, &worker.name);
             self.loading.jobs.insert(id, (hash.to_le_bytes(), job.end != JobEnd::Succeeded));
         } else {
             self.evidence.insert(parts.worker().ok_or_else(malformed)?, hash);

@@ -21,6 +21,7 @@ use crate::scheduling::affinity::TEAM_LABEL;
 use crate::scheduling::sharing::index::FairShareIndex;
 use crate::scheduling::waiter::{QueueKey, Waiter};
 use crate::store::hosts::HostIndex;
+use crate::store::job_ids::LiveJobIds;
 use crate::time::LogTime;
 
 pub(crate) use keys::{WorkerIndexKeys, deadline};
@@ -51,6 +52,8 @@ pub(crate) struct Index {
     pub(crate) pools: BTreeMap<PoolId, PoolIndex>,
     /// The fair-sharing indexes of the pools that set `share_by`, `make_way` or `limits`.
     pub(crate) shares: BTreeMap<PoolId, FairShareIndex>,
+    /// The IDs of the running and waiting jobs, in the pools that set `lease.unique_job_ids`.
+    pub(crate) job_ids: BTreeMap<PoolId, LiveJobIds>,
     pub(crate) client_ends: BTreeSet<(LogTime, ClientId)>,
     /// The accounts that expire, ordered by expiry time.
     pub(crate) account_ends: BTreeSet<(LogTime, AccountId)>,

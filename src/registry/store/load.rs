@@ -199,6 +199,8 @@ impl State {
         let end = |(slot, id, worker): (_, &WorkerId, _)| deadline(worker).map(|end| (slot, id.clone(), end));
         self.deadlines = DeadlineIndex::from_deadlines(self.workers.iter_slots().filter_map(end));
         self.cold.finish_loading();
+        let with_unique_ids = self.pools.iter().filter(|(_, pool)| pool.spec.has_unique_job_ids());
+        self.cold.job_index.track_ids_of(with_unique_ids.map(|(id, _)| id));
         let clients = &self.clients;
         self.outcomes
             .finish_loading(|id| if let RequestId::Numbered { client, .. } = id { clients.find(client) } else { None })
@@ -214,6 +216,9 @@ impl State {
             }
             if pool.closed.is_some() {
                 index.closed.insert(id.clone());
+            }
+            if pool.spec.has_unique_job_ids() {
+                index.job_ids.insert(id.clone(), self.collect_live_job_ids(id));
             }
             for (culprit, breaker) in &pool.breakers {
                 if let (Culprit::Probe(probe), Some(_)) = (culprit, breaker.open_since) {

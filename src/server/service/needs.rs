@@ -49,9 +49,12 @@ pub(super) async fn list_operator_problems(
     });
     // Lock the state separately for each pool, so that entries can be applied in between.
     let mut verdicts = Vec::new();
+    let mut advice = Vec::new();
     for pool in &pools {
         replica.node.read(|state| {
-            let Some(verdict) = state.pool_verdict(pool, replica.node.log_time(state)) else { return };
+            let now = replica.node.log_time(state);
+            let Some(verdict) = state.pool_verdict(pool, now) else { return };
+            advice.extend(state.pool_advice(pool, now).map(|need| need_to_proto(state, &need)));
             needs.extend(verdict.needs.iter().map(|need| need_to_proto(state, need)));
             verdicts.push((verdict.status, pool_verdict_to_proto(pool, &verdict)));
         });
@@ -61,7 +64,8 @@ pub(super) async fn list_operator_problems(
     let needs = select_most_harmful(needs, &mut room);
     verdicts.sort_by_key(|(status, _)| Reverse(*status));
     let verdicts = verdicts.into_iter().map(|(_, verdict)| verdict).take_while(|it| room.try_reserve(it)).collect();
-    Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs, verdicts })
+    let advice = select_most_harmful(advice, &mut room);
+    Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs, verdicts, advice })
 }
 
 /// Returns as many of the problems needing an operator's attention as fit into one response, most harmful first.

@@ -10,7 +10,7 @@ use remuda_registry::row::{self, ReturnRow, RunRow, Table};
 use remuda_registry::worker::{Cleaning, StateKind, Step};
 use remuda_registry::{EventKind, Revision, Token, WorkerId};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::returns::{ReturnParts, return_to_proto};
+use remuda_wire::convert::returns::{ReturnParts, cleaning_wait_to_proto, return_to_proto};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::{reasons, v1};
 
@@ -265,8 +265,12 @@ async fn read_return_details(
         }
         Some(end) => admitted = find_available_transition(rows, &row.worker, end.ended.revision).await?,
     }
-    let now = replica.node.read(|state| replica.node.log_time(state));
-    Ok((return_to_proto(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now }), shown))
+
+    let (now, waiting) = replica
+        .node
+        .read(|state| (replica.node.log_time(state), cleaning_wait_to_proto(state, &row.worker, row.return_id)));
+    let ret = return_to_proto(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now });
+    Ok((v1::Return { waiting, ..ret }, shown))
 }
 
 /// Checks whether `worker` became Available in the same log entry that finished its cleaning. `ended` is that entry's

@@ -249,6 +249,7 @@ pub fn worker_assignment_to_proto(state: &State, id: &WorkerId, now: LogTime) ->
     let mut assignment = assignment_to_proto(state, worker, frozen, now);
 
     if let Some(plan) = assignment.run.as_mut().and_then(|run| run.plan.as_mut()) {
+        plan.lease_start_wall_ms = worker.uncleaned_lease_start().unwrap_or_default();
         // Below this level, a probe that never set its period may still have the former default of ten seconds.
         plan.honor_probe_periods &= state.feature_level() >= remuda_registry::limits::SETTINGS_LEVEL;
 

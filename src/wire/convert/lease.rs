@@ -275,7 +275,8 @@ pub fn with_worker_and_agent(lease: v1::Lease, state: &remuda_registry::State, w
     let commands_disabled = agent.is_some_and(remuda_registry::agent::Agent::is_lease_only);
     let agent_calls_back = state.feature_level() >= CALLBACKS_LEVEL
         && agent.is_some_and(|agent| agent.capabilities.iter().any(|name| &**name == CALLBACK_CAPABILITY));
-    v1::Lease { commands_disabled, agent_calls_back, ..with_worker(lease, state.labels(worker), worker) }
+    let unique_job_id = state.pool(&worker.id.pool).is_some_and(|pool| pool.spec.has_unique_job_ids());
+    v1::Lease { commands_disabled, agent_calls_back, unique_job_id, ..with_worker(lease, state.labels(worker), worker) }
 }
 
 /// Returns how long a client should wait before renewing a lease that lasts for `granted`. This is the base interval,

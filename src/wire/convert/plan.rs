@@ -285,6 +285,8 @@ pub fn cleaning_plan_to_proto(pool_settings: FrozenPlan<'_>, run: &Cleaning) -> 
         probes,
         timeout: Some(duration(spec.cleaning.timeout)),
         check_timeout: Some(duration(plan.check_timeout)),
+        wait_for_processes: spec.waits_for_processes(),
+        lease_start_wall_ms: 0,
         report_progress_at_once: spec.cleaning.start_within.min(spec.cleaning.queue_max) < HEARTBEAT_ALLOWANCE,
         honor_probe_periods: !plan.probes.is_empty() && plan.has_time_for_probes(),
         root: root::root_settings_to_proto(&plan),

@@ -145,6 +145,7 @@ pub(super) fn pool_spec_from_proto(
         set_duration(&mut part, "lease.ttl", lease.ttl.as_ref(), &mut made.lease.ttl);
         set_duration(&mut part, "lease.max", lease.max.as_ref(), &mut made.lease.max);
         set_duration(&mut part, "lease.stop_grace", lease.stop_grace.as_ref(), &mut made.cleaning.stop_grace);
+        made.set_unique_job_ids(lease.unique_job_ids);
         if lease.ttl.is_none() {
             made.lease.ttl = made.lease.max.clamp(remuda_registry::pool::bounds::LEASE_TTL_MIN, made.lease.ttl);
         }
@@ -276,6 +277,7 @@ fn cleaning_from_proto(
         }
     }
     spec.plan.folders = folders::directories_from_proto(violations, "cleaning.folders", &cleaning.folders);
+    spec.set_wait_for_processes(cleaning.wait_for_processes);
 }
 
 fn maintenance_from_proto(
@@ -319,6 +321,7 @@ pub fn pool_spec_to_proto(spec: &PoolSpec) -> v1::PoolSpec {
             ttl: Some(duration(spec.lease.ttl)),
             max: Some(duration(spec.lease.max)),
             stop_grace: Some(duration(rules.stop_grace)),
+            unique_job_ids: spec.has_unique_job_ids(),
         }),
         cleaning: Some(v1::CleaningSettings {
             start_within: Some(duration(rules.start_within)),
@@ -329,6 +332,7 @@ pub fn pool_spec_to_proto(spec: &PoolSpec) -> v1::PoolSpec {
             backoff_max: Some(duration(rules.backoff_max)),
             steps: plan::steps_to_proto(&spec.plan.steps),
             folders: spec.plan.folders.clone(),
+            wait_for_processes: spec.waits_for_processes(),
             hooks: plan_settings.hooks,
             reset: plan_settings.reset,
             baseline: plan_settings.baseline,

@@ -2,14 +2,15 @@
 //! cleaning runs.
 
 use remuda_registry::event::ReturnResult;
+use remuda_registry::needs::NeedKind;
 use remuda_registry::plan::{CheckOutcome, StepOutcome};
 use remuda_registry::row::{ReturnRow, RunRow};
 use remuda_registry::time::Moment;
 use remuda_registry::worker::{Cleaning, TargetState, Verdict};
-use remuda_registry::{LogTime, Revision};
+use remuda_registry::{LogTime, Millis, Revision, State, Token, WorkerId};
 
 use super::lease::job_outcome_to_proto;
-use super::worker::maintenance_reason_to_proto;
+use super::worker::{handover_to_proto, maintenance_reason_to_proto};
 use super::{duration, plan, timestamp, upper_snake_case};
 use crate::{name, state_reasons, v1};
 
@@ -39,7 +40,9 @@ pub fn return_to_proto(parts: ReturnParts<'_>) -> v1::Return {
     let (result, reason) =
         end.map_or((v1::r#return::Result::Unspecified, String::new()), |end| return_result_to_proto(&end.result));
     let reported = runs.iter().rev().find_map(|run| run.report.as_ref());
-    let until = end.map_or(parts.now, |end| end.ended.at);
+    let mut steps = build_return_timeline(parts);
+    let took = end.map_or_else(|| parts.now.since(row.began.at), |end| end.ended.since(row.began));
+    let took = order_times(&mut steps, took, end.is_some());
     let evidence = if result == v1::r#return::Result::Maintenance { failure_evidence(runs) } else { String::new() };
 
     v1::Return {
@@ -52,14 +55,42 @@ pub fn return_to_proto(parts: ReturnParts<'_>) -> v1::Return {
         result: result.into(),
         reason,
         evidence,
-        steps: build_return_timeline(parts),
+        steps: steps.into_iter().map(|(after, step)| v1::ReturnStep { after: Some(duration(after)), ..step }).collect(),
         receipt: reported.map(|report| plan::receipt_to_proto(&report.receipt)),
         receipt_digest: reported.map(|report| report.digest.0.to_vec()).unwrap_or_default(),
         began_at: timestamp(row.began.wall_ms),
-        took: Some(duration(until.since(row.began.at))),
+        took: Some(duration(took)),
         began_revision: row.began.revision.0,
         ended_revision: end.map_or(0, |end| end.ended.revision.0),
+        waiting: None,
     }
+}
+
+/// Keeps the times of a return's steps in order and within its duration, which it returns. After a change of leader,
+/// the later times come from the coarser log time, and could otherwise precede the earlier ones.
+fn order_times(steps: &mut [(Millis, v1::ReturnStep)], took: Millis, has_ended: bool) -> Millis {
+    let mut latest = Millis(0);
+    for (after, _) in steps {
+        latest = latest.max(*after);
+        *after = if has_ended { latest.min(took) } else { latest };
+    }
+    if has_ended { took } else { took.max(latest) }
+}
+
+/// Explains why the return `return_id` of a worker cannot start its cleaning, or returns `None` if nothing delays it.
+pub fn cleaning_wait_to_proto(state: &State, id: &WorkerId, return_id: Token) -> Option<v1::CleaningWait> {
+    let worker = state.worker(id).filter(|worker| worker.cleaning().is_some_and(|it| it.return_id == return_id))?;
+    let handover = handover_to_proto(state, worker)?;
+
+    let detail = if !handover.leased_worker.is_empty() {
+        format!("the worker may stand for the resource that is leased as {}", handover.leased_worker)
+    } else if handover.epoch == 0 {
+        "a former holder may still be using the worker; `remuda worker confirm-stopped` ends the wait".to_owned()
+    } else {
+        format!("job {} may still be using the worker; a return with `work_stopped` ends the wait", handover.job_id)
+    };
+    let reason = state_reasons::need(&NeedKind::HandoverWaiting).to_owned();
+    Some(v1::CleaningWait { reason, detail, handover: Some(handover) })
 }
 
 fn return_result_to_proto(result: &ReturnResult) -> (v1::r#return::Result, String) {
@@ -91,16 +122,13 @@ fn failure_evidence(runs: &[RunRow]) -> String {
     remuda_registry::plan::Evidence::new(lines.collect::<Vec<_>>().join("\n")).0
 }
 
-fn build_return_timeline(parts: ReturnParts<'_>) -> Vec<v1::ReturnStep> {
+/// Lists a return's steps, each with its time since the return began.
+fn build_return_timeline(parts: ReturnParts<'_>) -> Vec<(Millis, v1::ReturnStep)> {
     let row = parts.row;
-    let step = |name: &str, run: u64, attempt: u32, at: &Moment, detail: String| v1::ReturnStep {
-        name: name.to_owned(),
-        run,
-        attempt,
-        revision: at.revision.0,
-        term: at.term,
-        after: Some(duration(at.at.since(row.began.at))),
-        detail,
+    let step = |name: &str, run: u64, attempt: u32, at: &Moment, detail: String| {
+        let name = name.to_owned();
+        let step = v1::ReturnStep { name, run, attempt, revision: at.revision.0, term: at.term, after: None, detail };
+        (at.since(row.began), step)
     };
     let none = String::new;
 

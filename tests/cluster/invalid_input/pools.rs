@@ -146,6 +146,8 @@ impl Method {
             .invalid_alone(&max, &[&max], ["0.999s".into(), "2592001s".into()])
             .invalid_duration(&path("lease.stop_grace"))
             .bad(&path("lease.stop_grace"), ["601s".into()])
+            .any(&path("lease.unique_job_ids"), "a flag")
+            .any(&path("cleaning.wait_for_processes"), "a flag")
             .invalid_duration(&path("ready_max_age"))
             .bad(&path("ready_max_age"), ["0s".into(), "2592001s".into()])
             .invalid_duration(&path("idle_check"))

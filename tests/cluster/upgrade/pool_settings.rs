@@ -89,6 +89,32 @@ fn apply_of_release_0_4_0_keeps_what_it_exported_and_resets_what_a_file_omits() 
 }
 
 #[test]
+fn a_client_of_release_0_5_0_keeps_the_settings_of_level_8() {
+    with_each(releases::program_of("0.5.0").into_iter(), async |old_program| {
+        let set = start(program::path(), None).await?;
+        let new = Terminal::with(program::path(), set.ports.client(1), set.directory())?;
+        let old = Terminal::with(old_program, set.ports.client(1), set.directory())?;
+        let flags = async || {
+            let spec = settings(&new, "both").await?;
+            Ok::<_, anyhow::Error>([
+                spec["lease"]["uniqueJobIds"] == true,
+                spec["cleaning"]["waitForProcesses"] == true,
+            ])
+        };
+
+        let file = format!("{NO_SETTING}lease.unique_job_ids = true\ncleaning.wait_for_processes = true\n");
+        apply(&new, set.directory(), &file).await?;
+        apply(&old, set.directory(), NO_SETTING).await?;
+        old.ok(&["pool", "update", "both", "--set", "lease={ttl='1m'}", "--set", "cleaning={attempts=2}"]).await?;
+        ensure!(flags().await? == [true; 2], "the old client has erased a setting");
+
+        apply(&new, set.directory(), NO_SETTING).await?;
+        ensure!(flags().await? == [false; 2], "the new client could not reset the settings");
+        Ok(())
+    });
+}
+
+#[test]
 fn pools_of_an_earlier_release_get_derived_timeouts() {
     const SLOW_POOL: &str = r#"[[pool]]
         name = "both"

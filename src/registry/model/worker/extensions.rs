@@ -39,10 +39,20 @@ extension_fields! {
         10 => last_job_did_not_start: bool,
         /// The reasons why the worker must not be offered, in the order in which they were added.
         11 => obligations: Vec<Obligation>,
+        /// The epoch of the last ended lease, and the leader's wall-clock time at its grant in Unix milliseconds. It is
+        /// recorded only in pools with `cleaning.folders`, until a full cleaning has been accepted.
+        12 => lease_start: Option<(Token, u64)>,
     }
 }
 
 impl Worker {
+    /// Returns the leader's wall-clock time at the grant of the lease that the worker owes a cleaning for, in Unix
+    /// milliseconds, or `None` if it was not recorded.
+    pub fn uncleaned_lease_start(&self) -> Option<u64> {
+        let (epoch, wall_ms) = self.extensions().lease_start?;
+        self.uncleaned_job().is_some_and(|(uncleaned, _)| uncleaned == epoch).then_some(wall_ms)
+    }
+
     pub(crate) fn extensions(&self) -> &Extensions<WorkerExtensions> {
         static EMPTY: Extensions<WorkerExtensions> = Extensions::EMPTY;
         self.rare.as_ref().map_or(&EMPTY, |rare| &rare.extensions)

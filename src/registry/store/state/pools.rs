@@ -15,6 +15,7 @@ impl State {
         let id = pool.id.clone();
         self.pools.put(id.clone(), pool);
         self.rebuild_sharing_index(&id);
+        self.apply_job_id_setting(&id);
     }
 
     /// Marks a pool as deleted, after which it is emptied in batches.
@@ -28,6 +29,7 @@ impl State {
     pub(crate) fn remove_pool(&mut self, id: &PoolId) -> Pool {
         let pool = self.pools.remove(id).expect("only pools that exist are removed");
         self.index.closed.remove(id);
+        self.index.job_ids.remove(id);
         self.index.suspended.retain(|(suspended_in, _)| suspended_in != id);
         self.statistics.remove(id);
         self.pool_checks.remove(id);

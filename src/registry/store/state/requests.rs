@@ -10,6 +10,7 @@ impl State {
     /// Adds a queued request that wants `count` workers.
     pub(crate) fn add_waiter(&mut self, waiter: Waiter, count: u32) {
         self.index.add_waiter(&waiter, count);
+        self.index_job_id_of_waiter(&waiter, true);
         if count > 1 {
             self.counts.put(waiter.id, count);
         }
@@ -27,6 +28,7 @@ impl State {
         let waiter = self.waiters.remove(&id).expect("only waiters that exist are removed");
         let count = self.counts.remove(&id).unwrap_or(1);
         self.index.remove_waiter(&waiter, count);
+        self.index_job_id_of_waiter(&waiter, false);
         waiter
     }
 

@@ -17,6 +17,7 @@ use remuda_registry::warm::TEAM_LABEL;
 use remuda_registry::worker::Cause;
 use remuda_registry::{Command, EndedJobFilter, LogTime, Millis, Outcome, Request, Revision, Token, WorkerId, row};
 use remuda_wire::convert::lease::{renew_job_from_proto, return_to_pool_from_proto};
+use remuda_wire::convert::returns::cleaning_wait_to_proto;
 use remuda_wire::{name, reasons, v1};
 
 use crate::access::{self, About};
@@ -66,11 +67,15 @@ pub(super) async fn return_worker(
         epoch: epoch.0,
         already_returned: new_return.is_none() || (was_returned && declared.is_some()),
         ret: None,
+        waiting: None,
     };
     if request.wait.is_some() {
         let read = v1::GetReturnRequest { name: response.return_name.clone(), read: None, wait: request.wait };
         // The lease has ended, so a failed read must not claim that the call had no effect.
         response.ret = returns::get(replica, read, deadline).await.map_err(Failure::outcome_unknown)?.ret;
+        response.waiting = response.ret.as_ref().and_then(|ret| ret.waiting.clone());
+    } else if replica.node.wait_applied(revision, deadline).await.is_ok() {
+        response.waiting = replica.node.read(|state| cleaning_wait_to_proto(state, worker, return_id));
     }
     Ok(response)
 }

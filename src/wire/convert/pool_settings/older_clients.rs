@@ -34,6 +34,9 @@ pub(super) fn keep_unknown_settings(
     if let Some(hosts) = requested.hosts.as_mut().filter(|_| level < 6 && replaces_hosts) {
         hosts.keep_results = stored.hosts.and_then(|stored| stored.keep_results);
     }
+    if level < 8 {
+        keep_level_8_settings(requested, mask, current);
+    }
     if mask.is_empty() {
         keep_settings_above(level, requested, stored.clone(), current);
     }
@@ -51,7 +54,9 @@ pub(super) fn keep_unknown_settings(
 fn known_level(sent: &v1::PoolSpec, release: Option<&str>) -> u32 {
     let release = release.and_then(release::parse).unwrap_or_default();
 
-    if release >= (0, 4) || sent.hosts.is_some_and(|hosts| hosts.keep_results.is_some()) {
+    if release >= (0, 6) || level_8_settings(sent) != [false; 2] {
+        8
+    } else if release >= (0, 4) || sent.hosts.is_some_and(|hosts| hosts.keep_results.is_some()) {
         6
     } else if release >= (0, 3) || sent.hosts.is_some() {
         5
@@ -61,6 +66,23 @@ fn known_level(sent: &v1::PoolSpec, release: Option<&str>) -> u32 {
         3
     } else {
         2
+    }
+}
+
+/// Returns the values of `lease.unique_job_ids` and `cleaning.wait_for_processes`.
+fn level_8_settings(spec: &v1::PoolSpec) -> [bool; 2] {
+    [spec.lease.is_some_and(|it| it.unique_job_ids), spec.cleaning.as_ref().is_some_and(|it| it.wait_for_processes)]
+}
+
+/// Keeps each setting of feature level 8 if the request replaces the message that contains it, without naming it.
+fn keep_level_8_settings(given: &mut v1::PoolSpec, mask: &BTreeSet<String>, current: &PoolSpec) {
+    let is_erased = |parent, path| mask.is_empty() || (mask.contains(parent) && !mask.contains(path));
+
+    if current.has_unique_job_ids() && is_erased("lease", "lease.unique_job_ids") {
+        given.lease.get_or_insert_default().unique_job_ids = true;
+    }
+    if current.waits_for_processes() && is_erased("cleaning", "cleaning.wait_for_processes") {
+        given.cleaning.get_or_insert_default().wait_for_processes = true;
     }
 }
 
@@ -86,7 +108,10 @@ fn keep_settings_above(level: u32, given: &mut v1::PoolSpec, stored: v1::PoolSpe
 
 fn changed_settings(sent: &v1::PoolSpec, kept: &v1::PoolSpec) -> Vec<&'static str> {
     let [sent_options, kept_options] = [sent, kept].map(failure_options_from_proto);
+    let [sent_flags, kept_flags] = [sent, kept].map(level_8_settings);
     let settings = [
+        ("lease.unique_job_ids", sent_flags[0] != kept_flags[0]),
+        ("cleaning.wait_for_processes", sent_flags[1] != kept_flags[1]),
         ("choice", sent.choice != kept.choice),
         ("cache_bytes", sent.cache_bytes != kept.cache_bytes),
         (if sent.root.is_some() { "the image and network settings of root" } else { "root" }, sent.root != kept.root),

@@ -6,7 +6,12 @@ fn spec() -> v1::PoolSpec {
     v1::PoolSpec {
         description: "runners".into(),
         choice: v1::Choice::LeastUsed.into(),
-        lease: Some(v1::LeaseSettings { ttl: seconds(20), max: seconds(3_600), stop_grace: seconds(2) }),
+        lease: Some(v1::LeaseSettings {
+            ttl: seconds(20),
+            max: seconds(3_600),
+            stop_grace: seconds(2),
+            unique_job_ids: false,
+        }),
         cleaning: Some(v1::CleaningSettings {
             timeout: seconds(40),
             attempts: 4,
@@ -146,8 +151,14 @@ fn round_trip_preserves_every_setting() {
     let given = v1::PoolSpec {
         description: "runners".into(),
         choice: v1::Choice::MostRecentlyUsed.into(),
-        lease: Some(v1::LeaseSettings { ttl: seconds(21), max: seconds(22), stop_grace: seconds(23) }),
+        lease: Some(v1::LeaseSettings {
+            ttl: seconds(21),
+            max: seconds(22),
+            stop_grace: seconds(23),
+            unique_job_ids: false,
+        }),
         cleaning: Some(v1::CleaningSettings {
+            wait_for_processes: false,
             start_within: seconds(31),
             queue_max: seconds(32),
             timeout: seconds(333),
@@ -364,7 +375,7 @@ fn plugin_probe_timeout_defaults_to_five_seconds() {
 fn reports_all_invalid_settings_at_once() {
     let mut bad = spec();
     bad.choice = 99;
-    bad.lease = Some(v1::LeaseSettings { ttl: seconds(0), max: seconds(-1), stop_grace: None });
+    bad.lease = Some(v1::LeaseSettings { ttl: seconds(0), max: seconds(-1), ..Default::default() });
     bad.description = "x".repeat(257);
     let cleaning = bad.cleaning.as_mut().unwrap();
     cleaning.folders = vec!["relative".into(), "/a/../b".into(), "/".into()];
@@ -400,7 +411,7 @@ fn update_mask_changes_only_named_fields() {
     assert_eq!(merged.plan, now.plan);
 
     let hour = prost_types::Duration { seconds: 3_600, nanos: 0 };
-    let lease = v1::LeaseSettings { max: Some(hour), ttl: Some(hour), stop_grace: None };
+    let lease = v1::LeaseSettings { max: Some(hour), ttl: Some(hour), ..Default::default() };
     let spec = Some(v1::PoolSpec { lease: Some(lease), ..Default::default() });
     let nested = Some(v1::Pool { name: "pools/ci".into(), spec, ..Default::default() });
     let update_mask = mask(&["lease.max", "lease.stop_grace"]);

@@ -342,6 +342,9 @@ impl Chaos {
             spec.failure_options.never_suspend_probes = self.seq.is_multiple_of(4);
             spec.failure_options.advisory_declarations = self.seq.is_multiple_of(5);
         }
+        if self.bench.state.feature_level() >= limits::OWN_SCHEDULER_LEVEL {
+            spec.set_unique_job_ids(self.seq.is_multiple_of(3));
+        }
         if self.bench.state.feature_level() >= limits::HOSTS_LEVEL {
             spec.hosts.max = 2;
             spec.hosts.boot_timeout = Millis::secs(40);
