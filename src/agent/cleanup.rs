@@ -19,7 +19,7 @@
 //! # Invariants
 //!
 //! * The receipt has one result per step and per probe, in the order of the plan. Kinds unknown to this agent are
-//!   reported as failed.
+//!   reported as failed. The only other result is that of `outside_processes`, which is never the last.
 //! * Nothing that belongs to a lease newer than the run is touched.
 //! * When [`run`] resolves, everything that it started has ended.
 
@@ -28,9 +28,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use remuda_wire::OUTSIDE_PROCESSES_STEP;
 use remuda_wire::v1::step::Kind;
 use remuda_wire::v1::step_result::Outcome;
-use remuda_wire::v1::{CleaningPlan, CleaningReceipt, ProbeResult, StepResult};
+use remuda_wire::v1::{CleaningPlan, CleaningReceipt, ProbeResult, Step, StepResult};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
@@ -51,6 +52,7 @@ mod directory_stack;
 mod files;
 mod ipc;
 mod marker;
+mod outside_processes;
 mod owned_files;
 mod reset;
 pub(crate) mod results;
@@ -242,7 +244,17 @@ async fn run_steps(
     let has_little_work =
         HostWriteAccess::widest_since_last_clean(&target.roots).is_ok_and(|reach| reach == HostWriteAccess::Nothing);
 
+    let resets = |step: &Step| matches!(step.kind(), Kind::Temp | Kind::Reset);
+    let first_reset = plan.steps.iter().position(resets).unwrap_or(plan.steps.len().saturating_sub(1));
+    let mut outside = None;
+
     for stage in stages::split_into_stages(&plan.steps) {
+        if failed.is_none() && stage.iter().flatten().any(|index| *index == first_reset) {
+            let position = results.iter().flatten().count();
+            outside = outside_processes::run(plan, target, deadline, cancel).await.map(|result| (position, result));
+            failed = outside.as_ref().filter(|(_, result)| !result.observed).map(|_| OUTSIDE_PROCESSES_STEP);
+        }
+
         let concurrent = stage.len() > 1 && !has_little_work;
         let lanes = stage.into_iter().map(async |lane| {
             let mut failed = failed;
@@ -275,6 +287,9 @@ async fn run_steps(
         }
     }
 
+    if let Some((position, result)) = outside {
+        results.insert(position, Some(result));
+    }
     Ok((results.into_iter().flatten().collect(), shared))
 }
 

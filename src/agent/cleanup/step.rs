@@ -267,11 +267,6 @@ impl BlockingStep {
             Kind::Strays => {
                 failpoint::hit("agent.clean.before_strays");
                 self.check_boundaries(&scope, tally)?;
-
-                // A later step reports directories that cannot be resolved.
-                let configured: Vec<_> = self.folders.iter().map(|name| roots.extra_directory(name)).collect();
-                let directories = directories::resolve_real_paths(&configured, roots).unwrap_or_default();
-                processes::report_outside_processes(roots, &directories, &mut tally.evidence)?;
                 failpoint::hit("agent.clean.after_strays");
             }
             Kind::Mounts => {

@@ -20,6 +20,7 @@
 //! * Only heartbeats that the current leader counted are used, because another leader may report a different time.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -104,8 +105,20 @@ impl Distance {
 
     /// Adds the current round-trip time and clock skew to the host's health metrics.
     pub fn measured(&self, measures: Measures) -> Measures {
-        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.add_measures_at(measures, Instant::now(), u64::try_from(wall.as_millis()).unwrap_or(u64::MAX))
+        self.add_measures_at(measures, Instant::now(), own_wall_ms())
+    }
+
+    /// Returns the leader's current wall time, in milliseconds since the Unix epoch. That is this host's time, unless a
+    /// heartbeat shows that the clocks differ. It is then the latest time that the leader may have.
+    pub(crate) fn leader_wall_ms(&self) -> u64 {
+        self.leader_wall_ms_at(Instant::now(), own_wall_ms())
+    }
+
+    fn leader_wall_ms_at(&self, now: Instant, wall_ms: u64) -> u64 {
+        let samples = self.samples.lock();
+        let fresh = samples.iter().filter(|sample| now.duration_since(sample.answered) <= limits::MAX_SAMPLE_AGE);
+        let best = fresh.filter_map(|sample| sample.leader_time(now)).min_by_key(|range| range.end() - range.start());
+        best.filter(|range| !range.contains(&wall_ms)).map_or(wall_ms, |range| *range.end())
     }
 
     fn add_measures_at(&self, measures: Measures, now: Instant, wall_ms: u64) -> Measures {
@@ -124,19 +137,30 @@ impl Distance {
     }
 }
 
+fn own_wall_ms() -> u64 {
+    let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
+}
+
 impl HeartbeatSample {
     fn round_trip(&self) -> Duration {
         self.answered.duration_since(self.sent).saturating_sub(self.held)
     }
 
+    /// Returns the range of the leader's wall time at `now`, or `None` if the leader reported no time.
+    fn leader_time(&self, now: Instant) -> Option<RangeInclusive<u64>> {
+        let leader = self.leader_wall_ms?;
+        let after =
+            |from| leader.saturating_add(u64::try_from(now.duration_since(from).as_millis()).unwrap_or(u64::MAX));
+        // Allow for rounding: both clocks and both ages are truncated to milliseconds.
+        Some(after(self.answered)..=after(self.sent).saturating_add(2))
+    }
+
     /// Uses this heartbeat to compute lower and upper bounds on the skew between this host's clock and the leader's.
     /// `wall_ms` is this host's wall time at `now`. Returns `None` if the leader reported no time.
     fn skew(&self, now: Instant, wall_ms: u64) -> Option<ClockSkew> {
-        let millis = |duration: Duration| i128::try_from(duration.as_millis()).unwrap_or(i128::MAX);
-        let leader = i128::from(self.leader_wall_ms?);
-        let earliest = leader + millis(now.duration_since(self.answered));
-        // Allow for rounding: both clocks and both ages are truncated to milliseconds.
-        let latest = leader + millis(now.duration_since(self.sent)) + 2;
+        let (earliest, latest) = self.leader_time(now)?.into_inner();
+        let (earliest, latest) = (i128::from(earliest), i128::from(latest));
         let wall = i128::from(wall_ms) + 1;
         let low = wall - 1 - latest;
         let high = wall - earliest;
@@ -181,6 +205,18 @@ mod tests {
                 assert!((least..=most).contains(&real), "{real} is not in {least}..={most} after {took}");
                 assert!(least + 2 * took + 6 >= real, "the lower bound {least} is too far below {real} after {took}");
             }
+        }
+    }
+
+    #[test]
+    fn the_leaders_time_replaces_a_wrong_clock() {
+        let begin = Instant::now();
+        let distance = Distance::default();
+        assert_eq!(distance.leader_wall_ms_at(begin, 77), 77);
+
+        distance.add_sample(beat(begin, 1, 0, 50, 0, 1_000_000));
+        for (own, expected) in [(1_000_970, 1_000_970), (5, 1_001_002), (9_000_000, 1_001_002)] {
+            assert_eq!(distance.leader_wall_ms_at(at(begin, 1_000), own), expected);
         }
     }
 
