@@ -151,6 +151,7 @@ impl Client {
         let timeout = failed.last().map_or(Duration::ZERO, response_timeout);
         tokio::time::sleep(timeout).await;
 
+        let acquire = &failed.last().map_or_else(|| acquire.clone(), |held| replacing(acquire, held));
         let retry_at = Instant::now() + timeout * limits::SAME_AGENT_TIMEOUTS;
         if let Some(grant) = self.acquire_elsewhere(acquire, until, failed).await? {
             return self.require_commands(grant).await;
@@ -368,6 +369,7 @@ impl Client {
         self.renew_in_background();
         tokio::time::sleep(response_timeout(first).saturating_sub(limits::BACKGROUND_RENEWAL_START_DELAY)).await;
 
+        let acquire = &replacing(acquire, first);
         let mut failed = vec![first.clone()];
         while let Ok(Some((lease, granted))) = self.acquire_elsewhere(acquire, until, &failed).await {
             self.renew_in_background();
@@ -395,6 +397,13 @@ impl Client {
             && failed.last().is_some_and(|granted| granted.agent_calls_back)
             && self.on_other_hosts(acquire, failed).await.is_some()
     }
+}
+
+/// Returns the request for a worker that replaces the lease `held`. A pool with unique job ids accepts it only if it
+/// names that lease.
+fn replacing(acquire: &Acquire, held: &v1::Lease) -> Acquire {
+    let request = acquire.clone();
+    if held.unique_job_id { request.label(remuda_wire::REPLACES_LEASE_LABEL, held.epoch.to_string()) } else { request }
 }
 
 /// Returns how long a lease's agent may take to respond before the client requests a replacement.

@@ -122,6 +122,9 @@ async def _acquire_replacement(
     single_request = lease_pb2.AcquireWorkerRequest()
     single_request.CopyFrom(request)
     single_request.ClearField("count")
+    if first.unique_job_id:
+        # The pool accepts the job's id a second time only if the request names the lease that it replaces.
+        single_request.job_labels["replaces-lease"] = str(first.epoch)
     failed = [first]
 
     while True:
