@@ -107,10 +107,13 @@ pub(crate) fn generate_job_name(program: &OsStr) -> String {
     let stem = Path::new(program).file_stem().unwrap_or_default().to_string_lossy();
     let stem: String =
         stem.trim_start_matches(['-', '.']).chars().take_while(is_plain).take(MAX_PROGRAM_NAME_CHARS).collect();
-    // The alphabet has no vowels, so the suffix cannot spell a word.
-    let suffix =
-        (0..4).filter_map(|_| b"bcdfghjklmnpqrstvwxz23456789".choose(&mut rand::rng()).map(|it| char::from(*it)));
-    format!("{}-{}", if stem.is_empty() { "job" } else { &stem }, suffix.collect::<String>())
+    format!("{}-{}", if stem.is_empty() { "job" } else { &stem }, random_characters(4))
+}
+
+/// Returns random letters and digits. The alphabet has no vowels, so they cannot spell a word.
+pub(crate) fn random_characters(count: usize) -> String {
+    let choose = |_| b"bcdfghjklmnpqrstvwxz23456789".choose(&mut rand::rng()).map(|it| char::from(*it));
+    (0..count).filter_map(choose).collect()
 }
 
 /// Resolves a worker name. `pools/p/workers/w` and `p/w` are parsed directly, and a bare `w` is looked up in the

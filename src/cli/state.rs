@@ -4,3 +4,4 @@ pub(crate) mod atomic_file;
 pub(crate) mod lease_file;
 pub(crate) mod lease_lookup;
 pub(crate) mod scratch;
+pub(crate) mod unique_leases;

@@ -56,6 +56,9 @@ pub(crate) struct LeaseRequestArgs {
     /// Name of the job, up to 128 bytes. Defaults to the program's name plus four random characters
     #[arg(long)]
     pub(crate) job: Option<String>,
+    /// Whether the command has made up `job`, rather than the user.
+    #[arg(skip)]
+    pub(crate) is_job_generated: bool,
     /// Labels that the worker must have, in Kubernetes selector syntax, such as 'os=linux,arch in (x86,arm)'
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,

@@ -17,8 +17,8 @@ use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
 use crate::output::{self, formatting, streams, terminal, waiting};
-use crate::state::lease_file;
 use crate::state::lease_lookup::{self, LeaseLookupPurpose};
+use crate::state::{lease_file, unique_leases};
 
 /// How long `acquire` waits for the current state of its leases before printing them.
 const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,26 +62,26 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     }
 
     // A lease is useless without its file, so check that the file can be written before acquiring.
-    lease_file::prepare_directory(args.file.lease_file.as_deref())?;
+    let file = args.file.lease_file.as_deref();
+    lease_file::prepare_directory(file)?;
+    if let Some(file) = file {
+        unique_leases::check_file_is_free(&client, file, false).await?;
+    }
+
     let root = args.wanted.root.options()?;
-    let held = acquire_without_renewal(&client, &request, 1).await?;
+    let held = acquire_without_renewal(&client, &request, 1, &args.wanted).await?;
     prepare_roots_or_return(&client, &held, &root).await?;
     let Some((key, granted)) = held.into_iter().next() else {
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
 
-    let file = args.file.lease_file.as_deref().filter(|file| !files::is_stream(file) && file.is_file());
-    let replaced = file.and_then(|file| lease_file::read_for_worker(file, None).ok());
-    let path = match lease_file::write(args.file.lease_file.as_deref(), &key) {
+    let path = match store_lease(&client, file, &key, granted.unique_job_id).await {
         Ok(path) => path,
         Err(failure) => {
             client.return_unused(&key).await?;
             return Err(failure);
         }
     };
-    if let Some(replaced) = replaced {
-        keep_replaced_lease(&client, &replaced, &path).await;
-    }
     if files::is_stream(&path) {
         // The lease has already been printed to stdout, and is the only output.
         return Ok(());
@@ -89,13 +89,15 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
 
     let worker = formatting::short_name(key.worker.as_str());
     let minutes = INTERACTIVE_TTL.as_secs() / 60;
+    let command = if granted.unique_job_id {
+        format!("remuda return {worker} --job {}", key.job)
+    } else {
+        "remuda return".to_owned()
+    };
     let message = match is_interactive {
-        true => format!("{worker} is yours for {minutes} minutes after each command, or until `remuda return`."),
+        true => format!("{worker} is yours for {minutes} minutes after each command, or until `{command}`."),
         false => {
-            format!(
-                "{worker} is yours for {}, or until `remuda return`.",
-                formatting::format_duration(granted.remaining)
-            )
+            format!("{worker} is yours for {}, or until `{command}`.", formatting::format_duration(granted.remaining))
         }
     };
 
@@ -112,6 +114,29 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
         context.output,
         &GetLeaseResponse { header: None, lease: Some(current_lease(&client, &key, granted, deadline).await) },
     )
+}
+
+/// Writes a lease to `file` or to its worker's default file, and returns the path. If `is_unique` is `true`, fails
+/// instead of overwriting an active lease.
+async fn store_lease(
+    client: &Client,
+    file: Option<&Path>,
+    key: &LeaseKey,
+    is_unique: bool,
+) -> Result<PathBuf, Failure> {
+    if let Some(file) = file.filter(|_| is_unique) {
+        let _lock = unique_leases::lock_directory_of(file).await?;
+        unique_leases::check_file_is_free(client, file, true).await?;
+        return lease_file::write(Some(file), key);
+    }
+
+    let existing = file.filter(|file| !files::is_stream(file) && file.is_file());
+    let replaced = existing.and_then(|file| lease_file::read_for_worker(file, None).ok());
+    let path = lease_file::write(file, key)?;
+    if let Some(replaced) = replaced {
+        keep_replaced_lease(client, &replaced, &path).await;
+    }
+    Ok(path)
 }
 
 /// Saves a lease to its worker's default lease file, because `file` has been overwritten. Does nothing if the cluster
@@ -136,14 +161,35 @@ pub(crate) async fn acquire_without_renewal(
     client: &Client,
     request: &Acquire,
     count: u32,
+    wanted: &LeaseRequestArgs,
 ) -> Result<Vec<(LeaseKey, v1::Lease)>, Failure> {
     let report_unresponsive = |worker: &WorkerId| {
         streams::print_note(format_args!(
             "remuda: the agent of {worker} does not answer: returning this worker and acquiring another"
         ));
     };
-    waiting::acquire_with_status(client, request, count, async |asked| {
+    acquire_under_free_name(client, request, count, wanted, async |asked| {
         client.acquire_preferring_reachable(asked, count, report_unresponsive).await
+    })
+    .await
+}
+
+/// Runs `acquire` like [`waiting::acquire_with_status`]. If the pool has seen a generated job name before, which happens
+/// in a busy pool, tries again with a longer one.
+pub(crate) async fn acquire_under_free_name<T>(
+    client: &Client,
+    request: &Acquire,
+    count: u32,
+    wanted: &LeaseRequestArgs,
+    acquire: impl AsyncFn(&Acquire) -> Result<T, Error>,
+) -> Result<T, Failure> {
+    let is_generated = wanted.job.is_none() || wanted.is_job_generated;
+    waiting::acquire_with_status(client, request, count, async |asked| match acquire(asked).await {
+        Err(error) if is_generated && error.is(reasons::JOB_ID_USED.name) => {
+            let job = format!("{}{}", asked.job, names::random_characters(8)).parse()?;
+            acquire(&Acquire { job, ..asked.clone() }).await
+        }
+        acquired => acquired,
     })
     .await
 }
@@ -168,7 +214,7 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
     }
     lease_file::prepare_directory(None)?;
     let root = args.wanted.root.options()?;
-    let held = acquire_without_renewal(client, request, args.count).await?;
+    let held = acquire_without_renewal(client, request, args.count, &args.wanted).await?;
     prepare_roots_or_return(client, &held, &root).await?;
     // Write the files immediately, because a signal before that would leave leases that nobody can return.
     if let Err(failure) = write_lease_files(&held) {

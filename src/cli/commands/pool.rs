@@ -161,6 +161,8 @@ const AVAILABILITY_FEATURE_LEVEL: u32 = 4;
 /// The cluster feature level (the protocol version that all replicas have agreed to use) that introduced container
 /// images and jobs without network access.
 const IMAGES_FEATURE_LEVEL: u32 = 4;
+/// The cluster feature level that introduced `lease.unique_job_ids` and `cleaning.wait_for_processes`.
+const OWN_SCHEDULER_FEATURE_LEVEL: u32 = 8;
 
 /// Fails if `spec` uses a pool setting from a newer release whose features the cluster has not enabled yet.
 pub(crate) async fn check_pool_settings_supported(client: &Client, spec: &v1::PoolSpec) -> Result<(), Failure> {
@@ -191,6 +193,12 @@ pub(crate) async fn check_pool_settings_supported(client: &Client, spec: &v1::Po
     }
     if spec.hosts.is_some_and(|hosts| hosts.keep_results.is_some()) {
         cluster::require_feature_level(client, "hosts.keep_results", remuda_wire::HOST_STATUS_LEVEL).await?;
+    }
+    if spec.lease.is_some_and(|lease| lease.unique_job_ids) {
+        cluster::require_feature_level(client, "lease.unique_job_ids", OWN_SCHEDULER_FEATURE_LEVEL).await?;
+    }
+    if spec.cleaning.as_ref().is_some_and(|cleaning| cleaning.wait_for_processes) {
+        cluster::require_feature_level(client, "cleaning.wait_for_processes", OWN_SCHEDULER_FEATURE_LEVEL).await?;
     }
     if spec.cache_bytes == 0 {
         Ok(())

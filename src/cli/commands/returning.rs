@@ -19,7 +19,7 @@ use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
 use crate::output::streams::print_note;
-use crate::state::{lease_file, lease_lookup};
+use crate::state::{lease_file, lease_lookup, unique_leases};
 use wait::{BegunReturn, Holder};
 
 pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
@@ -112,6 +112,10 @@ async fn return_from_lease_file(client: &Client, args: &ReturnArgs) -> Result<Be
     }
 
     let inherited = if is_file_given { None } else { inherited_lease_file(&key) };
+    if !is_file_given && inherited.is_none() && args.job.is_none() && args.epoch.is_none() {
+        unique_leases::check_may_guess(client, &key).await?;
+    }
+
     let is_found_by_job = args.job.is_some() && !is_file_given && inherited.is_none();
     if is_found_by_job && args.epoch.is_none() {
         client.warn_if_job_id_is_reused(&key.worker, &key.job, key.epoch).await;

@@ -62,6 +62,7 @@ use terminal::{pass_on_ctrl_c, start_and_forward_command};
 use worker_return::{CleaningWaitMode, return_worker};
 
 mod caches;
+mod command_lease;
 mod conclusion;
 mod copy;
 mod environment;
@@ -121,6 +122,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let client = context.client()?.held_by(&user_at_host());
     let mut wanted = args.wanted;
     let trace_parent = TraceParent::inherit(&mut wanted.job_label)?;
+    wanted.is_job_generated = wanted.job.is_none();
     report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program_name(&args.command))).clone());
 
     let wait_timeout = waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT);
@@ -131,6 +133,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
             return Ok(exit_status_for_signal(signal));
         }
     };
+    report.job = Some(lease.key().job.to_string());
     report.worker = Some(lease.worker().to_string());
 
     let cluster = client.endpoints().cluster_id();
@@ -221,9 +224,8 @@ async fn acquire_worker(
         caches::request_reset(client, &mut request).await;
     }
 
-    let lease =
-        waiting::acquire_with_status(client, &request, 1, async |asked| client.acquire_reachable(asked, |_| ()).await)
-            .await?;
+    let acquire = async |asked: &_| client.acquire_reachable(asked, |_| ()).await;
+    let lease = leases::acquire_under_free_name(client, &request, 1, wanted, acquire).await?;
 
     let may_use_other_label = has_labels && files.project().is_some();
     let has_chosen_key = has_job_key || (may_use_other_label && caches::uses_other_key_label(client, &lease).await);

@@ -393,6 +393,7 @@ impl Tabular for v1::ListReturnsResponse {
 impl Tabular for v1::GetReturnResponse {
     fn table(&self) -> String {
         let Some(r) = &self.ret else { return String::new() };
+        let handover = r.waiting.as_ref().and_then(|waiting| waiting.handover.as_ref());
         let head = key_value_list(vec![
             ("return", r.name.clone()),
             ("job", r.job_id.clone()),
@@ -402,6 +403,7 @@ impl Tabular for v1::GetReturnResponse {
                 if terminal::stdout_is_terminal() { describe_return_result(r) } else { format_return_result(r) },
             ),
             ("evidence", r.evidence.clone()),
+            ("cleaning", handover.map(crate::output::handover::describe_wait).unwrap_or_default()),
             ("began", format_time(r.began_at)),
             ("took", format_duration(r.took)),
             ("receipt", r.receipt_digest.iter().map(|byte| format!("{byte:02x}")).collect()),

@@ -311,7 +311,7 @@ fn warn_if_readable_by_others(path: &Path) {
     }
 }
 
-fn read(path: &Path) -> Result<LeaseKey, Failure> {
+pub(super) fn read(path: &Path) -> Result<LeaseKey, Failure> {
     let to_failure = |e: &dyn std::fmt::Display| Failure::other(format!("{}: {e}", files::name(path).display()));
     let text = files::read(path).map_err(|e| match e.kind() {
         // The user passed the lease itself as a path. Do not echo it, because the message may be logged.

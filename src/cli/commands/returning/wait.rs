@@ -83,6 +83,7 @@ impl BegunReturn {
             ended => ended?,
         };
 
+        output::outside_processes::warn_about_return(&ret);
         let took = format_seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
         let mut sentence = format!("{} is {} ({took}).", short_name(&ret.worker), tables::describe_return_result(&ret));
         if may_declare && let Some(declared) = self.fetch_later_declaration(client, &ret).await {

@@ -12,13 +12,12 @@
 
 use std::convert::Infallible;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use remuda_client::{BootInstant, Lease};
-use remuda_wire::v1;
+use remuda_client::BootInstant;
 use tokio::time::sleep;
 
+use super::command_lease::CommandLease;
 use super::local_processes::KILL_GRACE_PERIOD;
 use crate::error::Failure;
 use crate::output::formatting::{format_elapsed_time, join_names_with_limit, short_name};
@@ -58,44 +57,39 @@ impl Margins {
 
 /// A lease that is held for a local command and monitored for late renewals.
 pub(super) struct WatchedLease<'a> {
-    lease: &'a Lease,
-    granted: &'a v1::Lease,
-    /// Holds `true` once the command has returned the worker itself.
-    returned: &'a AtomicBool,
+    held: &'a CommandLease,
     /// The times at which to warn and to stop the command. They are computed once, from the first renewal, because
     /// later renewals grant less and less time as the lease approaches the pool's `lease.max`.
     margins: OnceLock<Margins>,
 }
 
 impl<'a> WatchedLease<'a> {
-    pub(super) fn new(lease: &'a Lease, granted: &'a v1::Lease, returned: &'a AtomicBool) -> Self {
-        Self { lease, granted, returned, margins: OnceLock::new() }
-    }
-
-    fn is_returned(&self) -> bool {
-        self.returned.load(Ordering::Relaxed)
+    pub(super) fn new(held: &'a CommandLease) -> Self {
+        Self { held, margins: OnceLock::new() }
     }
 
     fn margins(&self) -> Margins {
-        let Some(until) = self.lease.status().held_until else { return Margins::for_retry_window(self.granted_time()) };
-        *self.margins.get_or_init(|| Margins::for_retry_window(until.left(self.lease.renewal_due())))
+        let Some(until) = self.held.lease.status().held_until else {
+            return Margins::for_retry_window(self.granted_time());
+        };
+        *self.margins.get_or_init(|| Margins::for_retry_window(until.left(self.held.lease.renewal_due())))
     }
 
     fn granted_time(&self) -> Duration {
-        self.granted.remaining.and_then(|remaining| remaining.try_into().ok()).unwrap_or_default()
+        self.held.granted.remaining.and_then(|remaining| remaining.try_into().ok()).unwrap_or_default()
     }
 
     /// Returns how much longer the lease is guaranteed to last, or zero before its first renewal.
     fn time_left(&self) -> Duration {
-        self.lease.status().held_until.map(|until| until.left(BootInstant::now())).unwrap_or_default()
+        self.held.lease.status().held_until.map(|until| until.left(BootInstant::now())).unwrap_or_default()
     }
 
     fn is_renewal_late(&self) -> bool {
-        self.lease.renewal_due().after(self.margins().warn_after) <= BootInstant::now()
+        self.held.lease.renewal_due().after(self.margins().warn_after) <= BootInstant::now()
     }
 
     fn expiry_failure(&self) -> Failure {
-        let message = format!("the lease of {} could not be extended in time", self.lease.worker());
+        let message = format!("the lease of {} could not be extended in time", self.held.lease.worker());
         Failure::JobLost { message, reason: "LEASE_EXPIRED".to_owned() }
     }
 }
@@ -112,7 +106,7 @@ impl<'a> ExpiryWatch<'a> {
     /// renewal, because only a renewal tells how long a lease is guaranteed to last. Fails if a lease has no time left.
     pub(super) async fn wait_for_deadlines(&self) -> Result<(), Failure> {
         for watched in self.enforced() {
-            let mut lease = watched.lease.clone();
+            let mut lease = watched.held.lease.clone();
             let renewed = async {
                 while lease.status().held_until.is_none() && lease.status().ended.is_none() {
                     lease.changed().await;
@@ -145,7 +139,7 @@ impl<'a> ExpiryWatch<'a> {
     pub(super) fn is_any_near(&self) -> bool {
         self.leases
             .iter()
-            .filter(|watched| !watched.is_returned() && watched.lease.status().held_until.is_some())
+            .filter(|watched| !watched.held.is_returned() && watched.held.lease.status().held_until.is_some())
             .any(|watched| watched.time_left() <= watched.margins().terminate_before)
     }
 
@@ -161,8 +155,8 @@ impl<'a> ExpiryWatch<'a> {
             sleep(POLL_INTERVAL).await;
 
             let is_reported = |watched: &&WatchedLease<'_>| {
-                (self.stops_before_expiry || watched.granted.commands_disabled)
-                    && watched.lease.status().ended.is_none()
+                (self.stops_before_expiry || watched.held.granted.commands_disabled)
+                    && watched.held.lease.status().ended.is_none()
             };
             let (late, renewed): (Vec<_>, Vec<_>) =
                 self.leases.iter().filter(is_reported).partition(|watched| watched.is_renewal_late());
@@ -192,14 +186,14 @@ impl<'a> ExpiryWatch<'a> {
     /// is all of them. Otherwise it is those that the user is no longer authorized to renew.
     fn enforced(&self) -> impl Iterator<Item = &WatchedLease<'a>> {
         self.leases.iter().filter(|watched| {
-            let is_denied = watched.lease.status().ended.is_some_and(|ended| ended.is_access_denied());
-            (self.stops_before_expiry || is_denied) && !watched.is_returned()
+            let is_denied = watched.held.lease.status().ended.is_some_and(|ended| ended.is_access_denied());
+            (self.stops_before_expiry || is_denied) && !watched.held.is_returned()
         })
     }
 }
 
 fn list_workers(leases: &[&WatchedLease<'_>]) -> String {
-    join_names_with_limit(leases.iter().map(|watched| short_name(&watched.granted.worker)), MAX_LISTED_WORKERS)
+    join_names_with_limit(leases.iter().map(|watched| short_name(&watched.held.granted.worker)), MAX_LISTED_WORKERS)
 }
 
 #[cfg(test)]

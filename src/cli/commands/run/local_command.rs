@@ -6,7 +6,8 @@
 //! ```
 //!
 //! CMD uses the workers itself, for example through `remuda exec` or by connecting to an address in an annotation.
-//! `lease_variables.rs` defines its variables, and `lease_expiry.rs` handles leases that cannot be renewed.
+//! `lease_variables.rs` defines its variables, `command_lease.rs` tracks what becomes of each lease, and
+//! `lease_expiry.rs` handles leases that cannot be renewed.
 //!
 //! # Invariants
 //!
@@ -20,22 +21,21 @@ use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::process::{ExitCode, ExitStatus};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use remuda_client::{BootInstant, Client, Lease, WorkerReturnError};
+use remuda_client::{BootInstant, Client, WorkerReturnError};
 use remuda_wire::v1::{self, JobOutcome};
 use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::SignalKind;
 
+use super::command_lease::CommandLease;
 use super::exit_status::{
     EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_REMUDA_FAILED, exit_status_for_signal, into_exit_code,
 };
@@ -72,21 +72,6 @@ const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKGROUND_NOTE_DELAY: Duration = Duration::from_secs(2);
 const BACKGROUND_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A lease that is held for the local command.
-struct CommandLease {
-    lease: Lease,
-    /// The cluster's description of the lease.
-    granted: v1::Lease,
-    /// The lease file that the command is given.
-    file: PathBuf,
-    /// The returns that the command has reported, for all of its leases.
-    own_returns: Arc<OwnReturns>,
-    /// Whether the command is known to have returned the worker itself.
-    is_returned: AtomicBool,
-    /// Whether the file disappeared while the lease was still valid, so that its absence means nothing.
-    was_file_deleted: AtomicBool,
-}
-
 /// Acquires workers, runs a local command while holding them, and returns the workers.
 pub(crate) async fn acquire_and_run(context: &Context, args: AcquireArgs) -> ExitCode {
     into_exit_code(acquire_run_and_return(context, args).await)
@@ -105,7 +90,7 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
         let wait = waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT);
         let root = args.wanted.root.options()?;
         let request = build_acquire_request(client, &args.wanted, program_name(&args.command), wait, args.ttl).await?;
-        let held = acquire_without_renewal(client, &request, args.count).await?;
+        let held = acquire_without_renewal(client, &request, args.count, &args.wanted).await?;
         prepare_roots_or_return(client, &held, &root).await.map(|()| held)
     };
     let held = tokio::select! {
@@ -116,13 +101,9 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
         }
     };
 
-    let hold = |(number, (key, granted))| CommandLease {
-        lease: client.hold(key),
-        granted,
-        file: directory.path().join(format!("lease-{number}.json")),
-        own_returns: Arc::clone(&own_returns),
-        is_returned: AtomicBool::new(false),
-        was_file_deleted: AtomicBool::new(false),
+    let hold = |(number, (key, granted))| {
+        let file = directory.path().join(format!("lease-{number}.json"));
+        CommandLease::new(client.hold(key), granted, file, Arc::clone(&own_returns))
     };
     let mut leases: Vec<_> = (1..=args.count).zip(held).map(hold).collect();
     let Some(first) = leases.first() else {
@@ -159,7 +140,7 @@ async fn return_workers(
     let mut returned = Ok(());
     let has_status = matches!(result, Some((_, Some(_))));
     for held @ CommandLease { lease, granted, .. } in leases {
-        if result.is_some() && was_returned_by_command(client, held).await {
+        if result.is_some() && held.check_if_returned(client).await {
             continue;
         }
 
@@ -184,38 +165,11 @@ async fn return_workers(
     returned
 }
 
-/// Returns `true` if the command has given this worker back with `remuda return`.
-///
-/// That command reports the return and removes the lease file. It only does the latter if it is from an earlier
-/// release, or runs without the command's variables. Something else may delete the file too, such as a cleaner of
-/// temporary files. Its removal therefore counts as a return only if the cluster confirms that the lease has ended.
-async fn was_returned_by_command(client: &Client, held: &CommandLease) -> bool {
-    if held.is_returned.load(Ordering::Relaxed) || held.own_returns.contains(held.lease.key()) {
-        held.is_returned.store(true, Ordering::Relaxed);
-        return true;
-    }
-    if held.file.exists() || held.was_file_deleted.load(Ordering::Relaxed) {
-        return false;
-    }
-
-    let has_ended = held.lease.status().ended.is_some()
-        || match client.renew(held.lease.key(), None).await.map_err(Failure::from) {
-            Ok(renewal) => !renewal.refused.is_empty() && !renewal.interrupted,
-            // A holder without an account is denied once its lease has ended. Other errors prove nothing.
-            Err(denied) if denied.status() == EXIT_AUTH => true,
-            Err(_) => return false,
-        };
-
-    let finding = if has_ended { &held.is_returned } else { &held.was_file_deleted };
-    finding.store(true, Ordering::Relaxed);
-    has_ended
-}
-
 /// Checks each lease as soon as its file is gone, so that a later loss is not mistaken for a return. Never returns.
 async fn watch_lease_files(client: &Client, leases: &[CommandLease]) -> Infallible {
     loop {
         tokio::time::sleep(LEASE_FILE_POLL_INTERVAL).await;
-        join_all(leases.iter().map(|held| was_returned_by_command(client, held))).await;
+        join_all(leases.iter().map(|held| held.check_if_returned(client))).await;
     }
 }
 
@@ -238,7 +192,7 @@ async fn run_with_lease_files(
     }
 
     let expiry = ExpiryWatch {
-        leases: leases.iter().map(|held| WatchedLease::new(&held.lease, &held.granted, &held.is_returned)).collect(),
+        leases: leases.iter().map(WatchedLease::new).collect(),
         stops_before_expiry: args.stop_before_expiry,
     };
     tokio::select! {
@@ -385,8 +339,7 @@ async fn wait_until_command_must_stop(
 /// Returns `true` if the command has left background processes behind, and any of its workers is lease-only. Such a
 /// worker is a resource that processes use directly, so no agent can refuse them access once the lease is over.
 fn may_still_use_resource(processes: &LocalProcesses, leases: &[CommandLease]) -> bool {
-    let holds_resource =
-        leases.iter().any(|held| held.granted.commands_disabled && !held.is_returned.load(Ordering::Relaxed));
+    let holds_resource = leases.iter().any(|held| held.granted.commands_disabled && !held.is_returned());
     holds_resource && !processes.running(Scope::ExceptDaemons).is_empty()
 }
 
@@ -419,7 +372,7 @@ async fn wait_for_own_return(client: &Client, held: &CommandLease) -> bool {
     let expires_at = held.lease.status().held_until.unwrap_or_else(|| held.lease.renewal_due().after(granted));
 
     for _ in 0..LEASE_FILE_POLL_ATTEMPTS {
-        if was_returned_by_command(client, held).await {
+        if held.check_if_returned(client).await {
             return true;
         }
         // After an expiry, another job may already have the worker.

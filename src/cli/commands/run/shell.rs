@@ -92,6 +92,7 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
         selector,
         root,
         job: Some(names::generate_job_name("shell".as_ref())),
+        is_job_generated: true,
         ..LeaseRequestArgs::default()
     };
 
