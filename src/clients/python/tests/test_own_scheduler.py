@@ -7,6 +7,7 @@ import subprocess
 import pytest
 from guide import GRPCURL, ROOT, GuideCluster
 
+from remuda.v1.job_pb2 import ListEndedJobsRequest, ListEndedJobsResponse
 from remuda.v1.worker_pb2 import Worker
 from remuda_testbed import until
 
@@ -20,13 +21,20 @@ top=${PWD%/*/*}
 exec 7>"$top/${PWD##*/}.user"
 flock -n 7 || echo "$1 shares its worker" >>"$top/violations"
 [ -z "$(ls -A)" ] || echo "$1 found files" >>"$top/violations"
+! pgrep --full "leftover $PWD$" >/dev/null || echo "$1 found a process" >>"$top/violations"
 echo "$1" | tee artifact >>"$top/started"
+case $1 in messy-*[05]) setsid sh -c 'sleep 2; echo late >late' leftover "$PWD" 7>&- 9>&- & ;; esac
 case $1 in endless-*) setsid sh -c 'while [ -d "$0" ]; do sleep 1; done' "$top" & ;; esac
 while [ -d "$top" ]; do
   sleep 0.3
   [ "$(cat artifact)" = "$1" ] || echo "$1 lost its files" >>"$top/violations"
   case $1 in endless-*) ;; *) exit 0 ;; esac
 done
+"""
+# Wraps the guide's runner, which fails or hangs for some jobs while the file `outage` exists.
+UNRELIABLE_RUNNER = """#!/bin/sh
+[ -e outage ] && case $2 in failing-*) exit 255 ;; hanging-*) sleep 600 ;; esac
+exec bin/runner "$@"
 """
 
 
@@ -67,6 +75,7 @@ def test_guide(lab):
     for language in SCHEDULERS:
         a_job_is_stopped_while_its_scheduler_is_down(lab, language)
     jobs_of_other_teams_are_ignored(lab)
+    two_copies_survive_leftovers_and_a_bad_runner(lab)
     assert not violations.read_text()
 
 
@@ -122,13 +131,41 @@ def a_job_is_stopped_while_its_scheduler_is_down(lab, language):
 def jobs_of_other_teams_are_ignored(lab):
     for language in SCHEDULERS:
         job = f"shared-{language}"
+        lab.guide.shell(f"remuda account create {language} --role client --out {language}.token")
         with lab.admin.lease("linux", job=job, wait=60) as stopped:
             lab.run("stop", job)
-            with lab.admin.lease("linux", job=job, wait=60):
+            with lab.connect(f"{language}.token").lease("linux", job=job, wait=60):
                 start(lab, language, [job])
                 until(lambda job=job: job in started(lab))
                 assert lab.guide.shell(f"wait ${language}; runner status {job}") == "0\n"
             stopped.give_back()
+
+
+def two_copies_survive_leftovers_and_a_bad_runner(lab):
+    lab.guide.shell("sed 's/host-agent/second-agent/; s/slot/spare/; s/count = 4/count = 8/' host.toml >second.toml")
+    lab.file("runner", UNRELIABLE_RUNNER).chmod(0o755)
+    outage = lab.file("outage", "")
+    lab.guide.shell("remuda agent --config second.toml & PATH=$PWD:$PATH; schedulers=()")
+
+    stuck = {f"{kind}-{language}" for kind in ("failing", "hanging") for language in SCHEDULERS}
+    jobs = {f"messy-{language}-{number}" for number in range(JOBS) for language in SCHEDULERS}
+    for language in [*SCHEDULERS] * 2:
+        start(lab, language, [job for job in [*stuck, *jobs] if language in job])
+        lab.guide.shell("schedulers+=($!)")
+
+    def deadlines():
+        return {worker.lease.job_id: worker.lease.deadline_ms for worker in lab.admin.workers("linux") if worker.HasField("lease")}
+
+    until(lambda: jobs <= set(started(lab)) and set(deadlines()) == stuck, 600, "the other jobs to finish")
+    before = deadlines()
+    until(lambda: all(deadlines()[job] > before[job] for job in stuck), 60, "the stuck jobs to be renewed")
+
+    outage.unlink()
+    lab.guide.shell('for scheduler in "${schedulers[@]}"; do wait $scheduler; done')
+    assert {(lab.directory / "jobs" / job).read_text() for job in jobs | stuck} == {"0\n"}
+    listed = lab.admin.call(ListEndedJobsRequest(parent="pools/linux", page_size=1000), ListEndedJobsResponse).jobs
+    assert sorted(job.job_id for job in listed if job.job_id in jobs | stuck) == sorted(jobs | stuck)
+    until(lambda: {worker.state for worker in lab.admin.workers("linux")} == {Worker.STATE_AVAILABLE})
 
 
 def test_java_stubs_compile(tmp_path):
