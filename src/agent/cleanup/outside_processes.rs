@@ -8,7 +8,7 @@
 //! | Nothing | Off | Is left out of the receipt |
 //! | Nothing | On | Passes |
 //! | A process | Off | Passes, and names the process |
-//! | A process | On | Waits for it, and fails if it outlasts `lease.stop_grace` |
+//! | A process | On | Waits for it, and fails if it stays |
 //!
 //! # Invariants
 //!
@@ -32,6 +32,9 @@ use crate::processes::{StepTally, Target, duration_or, duration_to_proto, find_o
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 /// The time between two searches.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest wait in one cleaning run. The run occupies one of the agent's cleaning slots meanwhile, so longer waits
+/// are left to the pauses between attempts.
+const MAX_WAIT: Duration = Duration::from_secs(5);
 /// How long to wait for the first heartbeat, which tells the agent the leader's time.
 const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -49,7 +52,7 @@ pub(super) async fn run(
     let started = Instant::now();
     let mut tally = StepTally::default();
     let found = match lease_start(plan, target).await {
-        Some(since) => search(plan, target, since, deadline, cancel).await,
+        Some(since) => search(plan, target, since, deadline, cancel, &mut tally).await,
         None => Ok(Vec::new()),
     };
     match &found {
@@ -104,6 +107,7 @@ async fn search(
     since: u64,
     deadline: Instant,
     cancel: &CancellationToken,
+    tally: &mut StepTally,
 ) -> io::Result<Vec<Process>> {
     // A later step reports directories that cannot be resolved.
     let configured = super::extra_directories(plan, target);
@@ -114,20 +118,26 @@ async fn search(
 
     // Leave half of the run's time to the remaining steps.
     let now = Instant::now();
-    let until = now + duration_or(plan.stop_grace.as_ref(), Duration::ZERO).min(deadline.duration_since(now) / 2);
+    let wait = duration_or(plan.stop_grace.as_ref(), Duration::ZERO).min(MAX_WAIT);
+    let until = now + wait.min(deadline.duration_since(now) / 2);
+    let mut awaited = Vec::new();
     loop {
         let mut found = find_outside_processes(&directories, since)?;
         if found.is_empty() {
             // A process may have passed the directory to a new child, and exited before it was inspected.
             found = find_outside_processes(&directories, since)?;
         }
+        if found.is_empty() {
+            awaited.iter().for_each(|process: &Process| tally.evidence.note("waited-for", process.shown()));
+        }
         if found.is_empty() || Instant::now() >= until {
             return Ok(found);
         }
 
+        awaited = found;
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
-            () = cancel.cancelled() => return Ok(found),
+            () = cancel.cancelled() => return Ok(awaited),
         }
     }
 }

@@ -32,8 +32,37 @@ pub struct Mount {
 
 /// Returns all mounts, oldest first.
 pub fn read() -> io::Result<Vec<Mount>> {
-    let bytes = kernel::read("/proc/self/mountinfo")?;
-    Ok(bytes.split(|byte| *byte == b'\n').filter_map(parse).collect())
+    read_table("/proc/self/mountinfo")
+}
+
+fn read_table(path: impl AsRef<Path>) -> io::Result<Vec<Mount>> {
+    Ok(kernel::read(path)?.split(|byte| *byte == b'\n').filter_map(parse).collect())
+}
+
+/// Returns the paths at which a process in another mount namespace, such as a container, sees `directories` or parts of
+/// them. The list is empty if the process shares this namespace or cannot be read.
+pub(crate) fn paths_in_other_namespace(pid: i32, directories: &[PathBuf]) -> Vec<PathBuf> {
+    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+    if namespace(&pid.to_string()).is_none_or(|other| Some(other) == namespace("self")) {
+        return Vec::new();
+    }
+    let (Ok(own), Ok(other)) = (read(), read_table(format!("/proc/{pid}/mountinfo"))) else { return Vec::new() };
+
+    let mut paths = Vec::new();
+    for directory in directories {
+        let parents = own.iter().filter_map(|mount| Some((mount, directory.strip_prefix(&mount.point).ok()?)));
+        let Some((parent, rest)) = parents.max_by_key(|(mount, _)| mount.point.as_os_str().len()) else { continue };
+        let in_filesystem = parent.root.join(rest);
+
+        for mount in other.iter().filter(|mount| mount.device == parent.device) {
+            match in_filesystem.strip_prefix(&mount.root) {
+                Ok(rest) => paths.push(mount.point.join(rest)),
+                Err(_) if mount.root.starts_with(&in_filesystem) => paths.push(mount.point.clone()),
+                Err(_) => {}
+            }
+        }
+    }
+    paths
 }
 
 /// Returns the mounts strictly below any of `roots`, newest first, which is the order in which to unmount them.

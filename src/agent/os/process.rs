@@ -13,7 +13,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{fs, io};
 
@@ -279,7 +279,12 @@ pub(crate) fn has_cwd_below(pid: Pid, directories: &[PathBuf]) -> bool {
 }
 
 fn link_points_below(link: &str, directories: &[PathBuf]) -> bool {
-    fs::read_link(link).is_ok_and(|path| directories.iter().any(|root| path.starts_with(root)))
+    fs::read_link(link).is_ok_and(|path| {
+        // The kernel appends this to the name of a directory that has been deleted.
+        let bytes = path.as_os_str().as_bytes();
+        let before_deletion = Path::new(OsStr::from_bytes(bytes.strip_suffix(b" (deleted)").unwrap_or(bytes)));
+        directories.iter().any(|root| path.starts_with(root) || before_deletion == root)
+    })
 }
 
 /// Returns the paths that a process is using: its working and root directories, its executable, files open for writing,

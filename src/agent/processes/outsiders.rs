@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use super::boundary::ProcessSearchScope;
 use super::evidence::StepEvidence;
 use crate::os::process::Process;
-use crate::os::{listing, process};
+use crate::os::{listing, mounts, process};
 
 /// Names the *bystanders* in `evidence`, the cleaning step's report, and returns `true` if there are any. A bystander
 /// uses a job's own directories, or has been given the job's environment. Call this after the jobs have ended.
@@ -45,7 +45,10 @@ pub(crate) fn report_bystanders(scope: &ProcessSearchScope, evidence: &mut StepE
 /// Returns the processes that use `directories` and started at or after `since`, in clock ticks after the boot.
 pub(crate) fn find_outside_processes(directories: &[PathBuf], since: u64) -> io::Result<Vec<Process>> {
     let recent = listing::list_processes_since(since)?.processes;
-    Ok(recent.into_iter().filter(|process| !is_agent(process) && uses(process, directories)).collect())
+    let is_user = |process: &Process| {
+        uses(process, &[directories, &mounts::paths_in_other_namespace(process.id.pid, directories)].concat())
+    };
+    Ok(recent.into_iter().filter(|process| !is_agent(process) && is_user(process)).collect())
 }
 
 fn uses(process: &Process, directories: &[PathBuf]) -> bool {

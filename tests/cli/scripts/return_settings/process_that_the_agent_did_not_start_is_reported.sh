@@ -25,6 +25,12 @@ quiet remuda acquire --wait 30s; (cd w-1 && sleep 1 && touch late) &
 when "readlink /proc/$!/cwd | grep w-1"; remuda return > /dev/null; wait $!; ls w-1; kill $service
 #> [exit 0]
 
+## it also waits if the job has deleted its directory
+mkdir -p w-1; configure "cleaning.folders=['$PWD/{worker}']" cleaning.wait_for_processes=true lease.stop_grace=20s
+quiet remuda acquire --wait 30s; start_inside 2; rmdir w-1; mkdir w-1
+remuda return > /dev/null; readlink /proc/$!/cwd; remuda returns get w-1 | grep -c "waited-for=1 .sleep($!)"
+#> 1
+
 ## a process that stays is not killed, and keeps the worker in Maintenance
 mkdir -p w-1; configure "cleaning.folders=['$PWD/{worker}']" cleaning.wait_for_processes=true lease.stop_grace=0s cleaning.backoff=0s
 quiet remuda acquire --wait 30s; start_inside 60; touch w-1/kept
