@@ -32,9 +32,12 @@ impl Entry<'_> {
         let was_preempted = worker.is_making_way() && ending.outcome == Some(JobOutcome::Failure);
         let preemption = worker.drain.as_ref().map(|drain| &drain.audit).filter(|_| was_preempted);
         let stopped_by = ending.audit.as_ref().filter(|_| cause != Cause::Returned);
+        // A client that died while it waited never learned of its worker, so its job's ID stays free.
+        let was_never_claimed = !lease.claimed && cause == Cause::LeaseExpired && self.spec(id).has_unique_job_ids();
+        let outcome = if was_never_claimed { Some(JobOutcome::NotStarted) } else { ending.outcome };
         let end = match stopped_by.or(preemption) {
             Some(audit) => JobEnd::Stopped { actor: audit.actor.clone(), reason: audit.reason.clone() },
-            None => JobEnd::from_lease_end(lease, cause, (ending.outcome, ending.exit_code), worker.session.is_some()),
+            None => JobEnd::from_lease_end(lease, cause, (outcome, ending.exit_code), worker.session.is_some()),
         };
 
         Some(EndedJob {

@@ -72,6 +72,19 @@ fn an_id_stays_free_if_nothing_has_run_under_it() {
 }
 
 #[test]
+fn an_id_stays_free_if_its_client_died_while_it_waited() {
+    let mut group = Group::upgraded(unique(), 1);
+    let first = group.acquire("first");
+    group.ok(acquire("killed", Millis::hours(1)));
+    finish(&mut group, &first, JobOutcome::Success);
+    assert!(matches!(user(&mut group, "killed"), JobIdUser::Running(..)));
+
+    group.wait(Millis::mins(1));
+    group.wait(Millis::mins(1));
+    group.ok(acquire("killed", Millis::hours(1)));
+}
+
+#[test]
 fn a_retry_another_team_and_a_replacement_may_repeat_an_id() {
     let mut group = Group::upgraded(unique(), 3);
     let mark = named(&group, "request", 0);
