@@ -267,6 +267,10 @@ pub(crate) async fn renew_lease(context: &Context, args: RenewArgs) -> Result<()
     }
 
     let (path, key) = find_own_lease(&client, &args.held, &args.named).await?;
+    if args.held.file.lease_file.is_none() && inherited_lease_file(&key).is_none() {
+        unique_leases::check_may_guess(&client, &key).await?;
+    }
+
     let result = client.renew(&key, args.ttl).await?;
     if !result.refused.is_empty() {
         // An interrupted lease cannot be renewed, but keep its file so that the worker can still be returned.

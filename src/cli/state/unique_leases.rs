@@ -31,7 +31,7 @@ pub(crate) async fn check_file_is_free(client: &Client, file: &Path, is_protecte
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "{} holds the active lease of job {} on {}; return that worker, or give each lease its own file",
+        "{} holds the active lease of job {} on {}; return that worker, or choose another file with --lease-file",
         file.display(),
         key.job,
         short_name(key.worker.as_str())
@@ -66,7 +66,7 @@ pub(crate) async fn check_may_guess(client: &Client, key: &LeaseKey) -> Result<(
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "pool {} sets lease.unique_job_ids, so name the lease to return with --job, --epoch or --lease-file; the latest \
+        "pool {} sets lease.unique_job_ids, so name the lease by its worker and --job, or with --lease-file; the latest \
          lease of {} on this machine belongs to job {}",
         short_name(key.worker.pool()),
         short_name(key.worker.as_str()),

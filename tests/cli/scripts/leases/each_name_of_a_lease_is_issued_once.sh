@@ -17,11 +17,13 @@ remuda acquire --count 2 --job pair --wait 30s -- sh -c 'remuda return "$REMUDA_
 
 ## a return does not guess
 quiet remuda acquire --pool default/w-1 --job mine --wait 30s; remuda return; echo $?; remuda return w-1 2> /dev/null; echo $?
-#> error: pool default sets lease.unique_job_ids, so name the lease to return with {}belongs to job mine
+#> error: pool default sets lease.unique_job_ids, so name the lease by {}belongs to job mine
 #> hint: see `remuda --help`
 #> 2
 #> 2
-quiet remuda return --job mine
+remuda renew w-1 2> /dev/null
+#> [exit 2]
+quiet remuda renew w-1 --job mine; quiet remuda return --job mine
 
 ## only one of several commands gets a lease file
 when_workers available 3
