@@ -15,8 +15,8 @@ use crate::limits;
 use crate::model::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
 use crate::model::health::{HealthAssessment, Measures, MissedMeasurement};
 use crate::model::plan::{
-    CheckOutcome, EncodedReceipt, Evidence, OUTSIDE_PROCESSES_STEP, PlanStep, ReceiptView, StepKind, StepOutcome,
-    StepView,
+    CheckOutcome, EncodedReceipt, Evidence, OUTSIDE_PROCESSES_STEP, OUTSIDE_PROCESSES_UNSUPPORTED, PlanStep,
+    ReceiptView, StepKind, StepOutcome, StepView,
 };
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
@@ -108,7 +108,7 @@ fn outside_processes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -
         Some(_) => return None,
         // The agent does not look after an earlier step has failed.
         None if evaluate_cleaning_steps(receipt, criteria).is_some() => return None,
-        None => (failed_step(), "cleaning.wait_for_processes needs an agent of release 0.6.0 or later"),
+        None => (failed_step(), OUTSIDE_PROCESSES_UNSUPPORTED),
     };
 
     let evidence = Some(Evidence(evidence.to_owned()));

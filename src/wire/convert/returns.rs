@@ -3,10 +3,10 @@
 
 use remuda_registry::event::ReturnResult;
 use remuda_registry::needs::NeedKind;
-use remuda_registry::plan::{CheckOutcome, StepOutcome};
+use remuda_registry::plan::{CheckOutcome, OUTSIDE_PROCESSES_STEP, OUTSIDE_PROCESSES_UNSUPPORTED, StepOutcome};
 use remuda_registry::row::{ReturnRow, RunRow};
 use remuda_registry::time::Moment;
-use remuda_registry::worker::{Cleaning, TargetState, Verdict};
+use remuda_registry::worker::{Cleaning, MaintenanceReason, TargetState, Verdict};
 use remuda_registry::{LogTime, Millis, Revision, State, Token, WorkerId};
 
 use super::lease::job_outcome_to_proto;
@@ -119,7 +119,11 @@ fn failure_evidence(runs: &[RunRow]) -> String {
     let checks = checks.filter(|check| check.outcome != CheckOutcome::Skipped);
     let lines = failed_steps.map(|step| state_reasons::with(&step.name, &step.evidence.0));
     let lines = lines.chain(checks.map(|check| state_reasons::with(&check.name, &check.evidence.0)));
-    remuda_registry::plan::Evidence::new(lines.collect::<Vec<_>>().join("\n")).0
+    let evidence = remuda_registry::plan::Evidence::new(lines.collect::<Vec<_>>().join("\n")).0;
+
+    let unsupported = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: OUTSIDE_PROCESSES_STEP.into() });
+    let lacks_step = evidence.is_empty() && runs.last().is_some_and(|run| run.verdict == unsupported);
+    if lacks_step { OUTSIDE_PROCESSES_UNSUPPORTED.to_owned() } else { evidence }
 }
 
 /// Lists a return's steps, each with its time since the return began.
