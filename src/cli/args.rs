@@ -101,7 +101,7 @@ the command gets a terminal of its own only with -t.
 
 Signals are forwarded to the job, which then has 5 seconds to exit, \
 or the pool's lease.stop_grace if that is longer. A second
-Ctrl-C returns the worker immediately.
+Ctrl-C returns the worker immediately, and the job keeps the rest of that time.
 
 A job can run for at most the pool's lease.max, 24 hours by default. \
 A warning is printed a few minutes before that limit.

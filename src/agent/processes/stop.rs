@@ -14,7 +14,8 @@
 //!
 //! * Once a process that handles SIGTERM has received it, no further process does, because new ones may be part of the
 //!   job's teardown.
-//! * A teardown that is already in progress gets no further signal, and only the rest of its grace period.
+//! * A teardown that is already in progress gets no further signal, and only the rest of its grace period. Processes
+//!   that its signal has not reached still get SIGTERM and a grace period of their own.
 //! * SIGKILL is sent before the step times out, even if that shortens the grace period.
 //! * A subreaper that is a job's only boundary is never killed while it has a live child.
 
@@ -261,14 +262,22 @@ impl<'a> JobTermination<'a> {
         self.wake_up(&process_scan)?;
 
         let mut is_tearing_down = false;
+        let mut job_teardown = None;
         for execution in self.scope.executions()? {
             let Some(teardown) = Teardown::in_progress(&execution.records()) else { continue };
             is_tearing_down = true;
             self.terminated.extend(teardown.participants(&process_scan.processes));
             if execution.execution_id().is_none() {
-                grace = teardown.time_left().min(grace.max(MIN_GRACE_PERIOD));
+                grace = grace.max(teardown.time_left().min(MIN_GRACE_PERIOD));
+                job_teardown = Some(teardown);
             }
         }
+        let has_used_up_grace = |process_scan: &ProcessScan| {
+            job_teardown.as_ref().filter(|teardown| teardown.time_left().is_zero()).is_some_and(|teardown| {
+                let participants = teardown.participants(&process_scan.processes);
+                process_scan.processes.iter().all(|process| participants.contains(&process.id))
+            })
+        };
 
         let grace = grace_within(grace, self.control.time_left());
         let started = Instant::now();
@@ -277,7 +286,7 @@ impl<'a> JobTermination<'a> {
         loop {
             let elapsed = started.elapsed();
             let has_ended = process_scan.is_empty() || self.are_supervisors_stuck(&process_scan);
-            if has_ended || elapsed >= grace || is_obsolete() {
+            if has_ended || elapsed >= grace || has_used_up_grace(&process_scan) || is_obsolete() {
                 return Ok(process_scan);
             }
 

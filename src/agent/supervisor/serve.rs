@@ -376,10 +376,15 @@ impl Supervisor {
         let needs_sigterm = |pid| process::ignores_signal(pid, signal) && !process::ignores_signal(pid, Signal::TERM);
         let group = self.main_id.map(|main| main.pid);
         let processes = self.job_processes().unwrap_or_default().into_iter();
-        let recipients =
-            processes.filter(|it| Some(it.group) == group && it.state != b'T' && !needs_sigterm(it.id.pid));
+        let (recipients, others): (Vec<_>, Vec<_>) =
+            processes.partition(|it| Some(it.group) == group && it.state != b'T' && !needs_sigterm(it.id.pid));
 
-        let teardown = Teardown::begin(&self.folder, recipients.map(|it| it.id).collect(), self.grace, false);
+        let is_first = Teardown::in_progress(&self.folder).is_none();
+        let mut teardown =
+            Teardown::begin(&self.folder, recipients.iter().map(|it| it.id).collect(), self.grace, false);
+        if is_first {
+            teardown.leave_out(others.iter().map(|it| it.id));
+        }
         // Many programs only reload their settings at SIGHUP, so it does not replace SIGTERM.
         if signal != Signal::HUP {
             teardown.save(&self.folder);

@@ -23,6 +23,9 @@ const RETURN_ALLOWANCE: Duration = Duration::from_secs(5);
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Teardown {
     recipients: Vec<Id>,
+    /// The processes that were already running when the teardown began, but did not receive its signal.
+    #[serde(default)]
+    unsignaled: Vec<Id>,
     /// The end of the grace period, on the host's monotonic clock.
     deadline: Duration,
     /// Whether all processes of the lease were signaled because it has ended.
@@ -34,11 +37,20 @@ impl Teardown {
     /// recipients join it.
     pub(crate) fn begin(directory: &Path, recipients: Vec<Id>, grace: Duration, has_lease_ended: bool) -> Self {
         let earlier = Self::in_progress(directory).filter(|earlier| !earlier.time_left().is_zero());
-        let mut teardown =
-            earlier.unwrap_or_else(|| Self { recipients: Vec::new(), deadline: now() + grace, has_lease_ended });
+        let mut teardown = earlier.unwrap_or_else(|| Self {
+            recipients: Vec::new(),
+            unsignaled: Vec::new(),
+            deadline: now() + grace,
+            has_lease_ended,
+        });
         teardown.recipients.extend(recipients);
         teardown.has_lease_ended |= has_lease_ended;
         teardown
+    }
+
+    /// Records that the first signal does not reach these processes, so that they still get SIGTERM later.
+    pub(super) fn leave_out(&mut self, processes: impl Iterator<Item = Id>) {
+        self.unsignaled.extend(processes);
     }
 
     /// Saves the record. If that fails, as on a full disk, the processes may be signaled again.
@@ -63,12 +75,18 @@ impl Teardown {
         self.deadline.saturating_sub(now())
     }
 
-    /// Returns those of a job's `processes` that must not be signaled: the recipients and what they have started.
+    /// Returns those of a job's `processes` that must not be signaled: the recipients and what they have started since.
     pub(crate) fn participants(&self, processes: &[Process]) -> HashSet<Id> {
         if self.has_lease_ended {
             return processes.iter().map(|process| process.id).collect();
         }
-        process::descendants(processes, &self.recipients).into_iter().chain(self.recipients.iter().copied()).collect()
+
+        let unsignaled: Vec<_> = self.unsignaled.iter().copied().filter(|id| !self.recipients.contains(id)).collect();
+        let mut left_out = process::descendants(processes, &unsignaled);
+        left_out.extend(unsignaled);
+
+        let started = process::descendants(processes, &self.recipients).into_iter().filter(|id| !left_out.contains(id));
+        started.chain(self.recipients.iter().copied()).collect()
     }
 }
 

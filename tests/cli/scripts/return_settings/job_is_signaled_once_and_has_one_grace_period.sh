@@ -58,3 +58,12 @@ for launcher in env setsid; do
 done
 #> up TERM
 #> up TERM
+
+## they get it even if the job has used up its grace period, or is still tearing down
+configure lease.stop_grace=5s
+background='$| = 1; $SIG{TERM} = sub { sleep 1; print "TERM\n"; exit }; print "up\n"; sleep 99'
+start -- bash -c 'timeout 90 perl -e "$0"; :' "$background"; kill -INT $CLIENT; finish
+#> up TERM
+start -- sh -c 'trap "echo INT; sleep 3; exit" INT; perl -e "$0" & wait' "$background"
+kill -INT $CLIENT; when 'grep INT ~/out'; quiet remuda stop $JOB; finish
+#> up INT TERM
