@@ -34,6 +34,9 @@ use crate::sandbox::view::PRIVATE_DIRECTORIES;
 use crate::sandbox::{Containment, FilesystemView, Launcher, ProcessSpec, user_names};
 use crate::transfer::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE, Task};
 
+/// The longest directory that leaves room for `/tmux-UID/default` in the path of a Unix socket.
+const MAX_TMUX_DIRECTORY_BYTES: usize = 83;
+
 /// The XDG base directories, relative to HOME. They are set regardless of the agent's own environment.
 const XDG_DIRECTORIES: [(&str, &str); 4] = [
     ("XDG_CACHE_HOME", ".cache"),
@@ -361,7 +364,14 @@ fn build_job_environment(
     let given = configured_environment(roots, image).into_iter().chain(job.env.clone());
     env.extend(given.filter(|(name, _)| !is_reserved_variable(name)));
     match root {
-        None => sccache::set_server_address(&mut env, roots, &paths.run),
+        None => {
+            sccache::set_server_address(&mut env, roots, &paths.run);
+            // tmux ignores TMPDIR, and would hand the job's commands to the server of the agent's user.
+            let directory = paths.run.display().to_string();
+            if roots.uid().is_none() && directory.len() <= MAX_TMUX_DIRECTORY_BYTES {
+                env.entry("TMUX_TMPDIR".to_owned()).or_insert(directory);
+            }
+        }
         // Every user of a fresh root can write to its /tmp.
         Some(root) if !root.network.is_own => sccache::set_server_address(&mut env, roots, &paths.tmp),
         Some(_) => {}

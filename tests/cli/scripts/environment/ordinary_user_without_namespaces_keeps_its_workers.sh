@@ -23,8 +23,9 @@ unprivileged_agent; grep -c 'are not isolated from each other' ~/agent.log
 #> 1
 quiet remuda run --wait-clean -- java -version; remuda returns get w-1 | grep -o 'temporary /tmp/hsperfdata_nobody'
 #> temporary /tmp/hsperfdata_nobody
-quiet remuda run --wait-clean -- tmux new -d; remuda returns get w-1 | grep -o 'temporary /tmp/tmux-65534'
-#> temporary /tmp/tmux-65534
+remuda run --wait-clean -- sh -c 'tmux new -d && cd "$TMUX_TMPDIR" && ls tmux-65534'; ls /tmp/tmux-65534 2> /dev/null
+#> default
+#> [exit 2]
 configure "cleaning.baseline.guarded=['/tmp']" cleaning.attempts=1; quiet remuda run --wait-clean -- true
 remuda run -- touch /tmp/left; when_workers maintenance 1; remuda returns get w-1 | grep -o -m 1 'guarded=1 ./tmp is'
 #> guarded=1 [/tmp is
