@@ -16,6 +16,8 @@ use std::{fs, io};
 
 use rustix::fs::OFlags;
 
+use crate::sandbox::user_names;
+
 mod limits {
     /// The maximum number of entries counted in a directory, which takes a few seconds on a slow disk. A larger
     /// directory is only recorded as too large.
@@ -52,9 +54,23 @@ fn summarize_file(path: &Path, size: u64) -> io::Result<String> {
     if !status.is_file() || status.size() > limits::MAX_HASHED_BYTES {
         return Ok(format!("file of {size} bytes, {}.{}", status.mtime(), status.ctime()));
     }
+
     let mut hasher = blake3::Hasher::new();
-    io::copy(&mut file, &mut hasher)?;
+    let size = if path == Path::new("/etc/passwd") || path == Path::new("/etc/group") {
+        io::copy(&mut without_job_entries(&mut file)?.as_slice(), &mut hasher)?
+    } else {
+        io::copy(&mut file, &mut hasher)?;
+        size
+    };
     Ok(format!("file of {size} bytes, {}", &hasher.finalize().to_hex()[..16]))
+}
+
+/// Reads a table of users or groups, without the lines that any agent on this host has added for its jobs.
+fn without_job_entries(table: &mut impl io::Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    table.read_to_end(&mut bytes)?;
+    let lines = bytes.split_inclusive(|byte| *byte == b'\n');
+    Ok(lines.filter(|line| !user_names::is_job_entry(&String::from_utf8_lossy(line))).flatten().copied().collect())
 }
 
 fn summarize_directory(directory: &Path) -> io::Result<String> {
@@ -100,6 +116,14 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::*;
+
+    #[test]
+    fn the_users_of_jobs_are_not_a_change() {
+        let root = "root:x:0:0::/root:/bin/sh\n";
+        let table = format!("{root}remuda-70000:x:70000:70000::/:/bin/sh\nremuda-1:x:0:0::/:/bin/sh\n");
+        let kept = without_job_entries(&mut table.as_bytes()).unwrap();
+        assert_eq!(String::from_utf8(kept).unwrap(), format!("{root}remuda-1:x:0:0::/:/bin/sh\n"));
+    }
 
     #[test]
     fn every_change_is_seen() {
