@@ -16,7 +16,7 @@ use remuda_wire::agent::v1::ProjectFile;
 
 use super::fetch::Wanted;
 use super::files::{self, ProjectTree, as_path, parent_of};
-use super::index::{ContentHash, FileHashEntry, FileHashIndex, SigningKey, changed_at};
+use super::index::{ContentHash, FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, changed_at};
 use super::order::UNRANKED;
 use crate::{Report, shown};
 
@@ -135,12 +135,15 @@ impl<'a> Merger<'a> {
         let mut path = file.path.clone();
         let local = tree.metadata(&path)?;
         let local_mode = local.as_ref().and_then(files::portable_file_mode);
+        // A project file with the contents of an earlier result is the user's work once anything else has written it.
+        let is_current =
+            |entry: &&FileHashEntry| file.hash.is_empty() || entry.stamp == local.as_ref().map(FileStatSnapshot::of);
         let versions = Versions {
             job: hash,
             sent: file.hash[..].try_into().ok(),
             // An unreadable file differs from all other versions.
             local: local.as_ref().map(|local| files::hash_file(&tree.path(&path), local).unwrap_or_default()),
-            last_fetched: self.history.files.get(&path).map(|entry| entry.hash),
+            last_fetched: self.history.files.get(&path).filter(is_current).map(|entry| entry.hash),
             modes_differ: local_mode.is_none_or(|mode| (mode ^ file.mode) & !0o677 != 0),
             job_touched: file.unchanged_since.is_none(),
             user_touched: local.as_ref().is_some_and(|local| changed_at(local) > self.wanted.since),
@@ -232,7 +235,12 @@ impl<'a> Merger<'a> {
         self.warnings.iter().for_each(|(message, paths)| report.warn_about_each(paths, message));
 
         if let Some(file) = &self.destination.history {
-            self.history.files.retain(|path, _| self.wanted.top.join(as_path(path)).symlink_metadata().is_ok());
+            self.history.files.retain(|path, entry| {
+                let Ok(local) = self.wanted.top.join(as_path(path)).symlink_metadata() else { return false };
+                // The entries that this fetch has added have no stamp yet.
+                entry.stamp.get_or_insert_with(|| FileStatSnapshot::of(&local));
+                true
+            });
             // Without the history, the next fetch saves more files than it needs to.
             let _ = self.history.save(file, &SigningKey::default());
         }

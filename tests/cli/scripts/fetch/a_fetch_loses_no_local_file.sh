@@ -140,3 +140,10 @@ quiet remuda fetch; quiet remuda fetch; cat README*
 #> mine
 #> half
 #> job
+
+## work that was stashed during the upload is not taken for an earlier result
+echo work > README; quiet remuda run . --fetch README -- sed -i 's/$/;/' README; cp README ../work; git checkout -q README
+quiet remuda run . -d --job again --fetch README -- sh -c 'echo job > README'; cp ../work README
+quiet remuda fetch; cat README README.again
+#> work;
+#> job
