@@ -196,7 +196,7 @@ impl Project {
         }
 
         let cache = cache_directory();
-        let index = cache.as_ref().map(|cache| cache.join(&directory_id(&self.top).to_hex()[..32]));
+        let index = index_file(&self.top);
         let key = cache.as_deref().and_then(signing_key).unwrap_or_else(rand::random);
         let mut source = Source {
             top: self.top.clone(),
@@ -379,9 +379,14 @@ fn cache_directory() -> Option<PathBuf> {
     fs::create_dir_all(&directory).ok().map(|()| directory)
 }
 
+/// Returns the file that lists what was last sent from `directory`, or `None` if there is nowhere to store it.
+pub(crate) fn index_file(directory: &Path) -> Option<PathBuf> {
+    Some(cache_directory()?.join(&directory_id(directory).to_hex()[..32]))
+}
+
 /// Returns the file that lists what fetches have written into `directory`, or `None` if there is nowhere to store it.
 pub(crate) fn fetch_history_file(directory: &Path) -> Option<PathBuf> {
-    Some(cache_directory()?.join(format!("{}.fetched", &directory_id(directory).to_hex()[..32])))
+    Some(index_file(directory)?.with_extension("fetched"))
 }
 
 /// Returns a readable name that is unique to a local directory, such as `shop-3f2a91c0`.

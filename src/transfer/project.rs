@@ -30,6 +30,7 @@ mod merge;
 mod order;
 mod receive;
 mod repository;
+mod result_times;
 mod results;
 mod root;
 mod rules;

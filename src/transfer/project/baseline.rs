@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use super::ProjectLocation;
 use super::files::{self, as_path, is_in_git_directory};
@@ -25,6 +25,8 @@ pub(super) struct Baseline<'a> {
     project_files: HashMap<Vec<u8>, FileHashEntry>,
     /// The hashes of the project files that are no longer at their paths, computed on first use.
     missing_hashes: OnceCell<HashSet<ContentHash>>,
+    /// The project's regular files with their modification times, computed on first use.
+    files_by_time: OnceCell<BTreeSet<(SystemTime, Vec<u8>)>>,
 }
 
 impl<'a> Baseline<'a> {
@@ -35,7 +37,14 @@ impl<'a> Baseline<'a> {
         index.files.retain(|_, entry| index.lease == location.lease && *entry != FileHashEntry::REMOVED);
 
         let synced = fs::metadata(&location.list).map_or(job_start, |saved| changed_at(&saved));
-        Self { top: &location.folder, job_start, synced, project_files: index.files, missing_hashes: OnceCell::new() }
+        Self {
+            top: &location.folder,
+            job_start,
+            synced,
+            project_files: index.files,
+            missing_hashes: OnceCell::new(),
+            files_by_time: OnceCell::new(),
+        }
     }
 
     /// Returns the hash of the version of a file that the client sent, or `None` if it is not a project file.
@@ -61,6 +70,18 @@ impl<'a> Baseline<'a> {
             None => changed < self.job_start && !self.is_moved_project_file(source, metadata),
         };
         is_unchanged.then_some(changed)
+    }
+
+    /// Returns the oldest project file that was modified after `time`.
+    pub(super) fn oldest_file_after(&self, time: SystemTime) -> Option<&[u8]> {
+        let files = self.files_by_time.get_or_init(|| {
+            let modified = |path: &Vec<u8>| {
+                let metadata = self.top.join(as_path(path)).symlink_metadata().ok().filter(Metadata::is_file)?;
+                Some((metadata.modified().ok()?, path.clone()))
+            };
+            self.project_files.keys().filter(|path| !is_in_git_directory(path)).filter_map(modified).collect()
+        });
+        files.range((time + Duration::from_nanos(1), Vec::new())..).next().map(|(_, path)| path.as_slice())
     }
 
     /// Returns the project files that match one of these patterns, and that the job has deleted or renamed.

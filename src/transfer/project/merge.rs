@@ -10,7 +10,7 @@ use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use remuda_wire::agent::v1::ProjectFile;
 
@@ -18,6 +18,7 @@ use super::fetch::Wanted;
 use super::files::{self, ProjectTree, as_path, parent_of};
 use super::index::{ContentHash, FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, changed_at};
 use super::order::UNRANKED;
+use super::result_times::ResultTimes;
 use crate::{Report, shown};
 
 /// How a local directory is related to the job whose results it receives.
@@ -45,6 +46,8 @@ pub struct Destination {
     pub has_failed: bool,
     /// The local time at which the job's sources were read, which becomes the modification time of its results.
     pub sent_at: Option<SystemTime>,
+    /// The file that lists what was last sent from the directory.
+    pub project_index: Option<PathBuf>,
 }
 
 /// What is known about one requested path. The hashes are `None` if there is no such version.
@@ -108,6 +111,7 @@ pub(super) struct Merger<'a> {
     /// The hashes of the files that fetches have written into the directory.
     history: FileHashIndex,
     written: Vec<PathBuf>,
+    times: ResultTimes<'a>,
     /// The paths to which each warning applies.
     warnings: BTreeMap<String, BTreeSet<PathBuf>>,
 }
@@ -120,6 +124,7 @@ impl<'a> Merger<'a> {
             destination,
             history: history.unwrap_or_default(),
             written: Vec::new(),
+            times: ResultTimes::new(&wanted.top, destination),
             warnings: BTreeMap::new(),
         }
     }
@@ -160,7 +165,7 @@ impl<'a> Merger<'a> {
             }
             Action::AlreadyPresent => {
                 if versions.job_touched && !versions.user_touched && file.rank != UNRANKED {
-                    self.set_time(&tree.path(&path), file);
+                    self.times.set(&tree.path(&path), &path, file);
                 }
                 self.history.files.extend((file.hash != hash).then_some((path, FileHashEntry { hash, stamp: None })));
                 return Ok(());
@@ -180,7 +185,7 @@ impl<'a> Merger<'a> {
                 Err(io::Error::other("is a file or symlink locally, but a directory on the worker"))
             })?;
         }
-        self.set_time(staged, file);
+        self.times.set(staged, &path, file);
         if let Some(local) = local.filter(|local| local.is_file() && !staged.is_symlink()) {
             // Others never gain access to a file. If the job created it, they have only the access that the job gave.
             let merged = merge_permissions(local.mode(), file.mode);
@@ -195,6 +200,8 @@ impl<'a> Merger<'a> {
                 file,
                 &format!("was modified locally during the job and was kept; the job's version is in {copy}"),
             );
+        } else if versions.sent.is_some_and(|sent| sent != hash) {
+            self.times.add_changed_source(&path);
         }
         self.written.push(as_path(&path).to_owned());
         self.history.files.insert(path, FileHashEntry { hash, stamp: None });
@@ -203,15 +210,6 @@ impl<'a> Merger<'a> {
 
     fn warn(&mut self, file: &ProjectFile, message: &str) {
         self.warnings.entry(message.to_owned()).or_default().insert(as_path(&file.path).to_owned());
-    }
-
-    /// Dates a result between the sources that were sent and any later edit. Its rank adds less than a millisecond.
-    fn set_time(&self, path: &Path, file: &ProjectFile) {
-        if let Some(sent_at) = self.destination.sent_at.filter(|_| !path.is_symlink()) {
-            let time = sent_at + Duration::from_nanos(u64::from(file.rank).min(999_999));
-            // Some file systems cannot set times, which is no reason to lose the result.
-            let _ = File::open(path).and_then(|opened| opened.set_modified(time));
-        }
     }
 
     /// Saves a local file that is about to be replaced, in the backup directory with this added extension.
@@ -233,6 +231,7 @@ impl<'a> Merger<'a> {
     /// Saves the history and reports the warnings. Returns the paths that were written.
     pub(super) fn finish(mut self, report: &mut Report) -> Vec<PathBuf> {
         self.warnings.iter().for_each(|(message, paths)| report.warn_about_each(paths, message));
+        self.times.finish(report);
 
         if let Some(file) = &self.destination.history {
             self.history.files.retain(|path, entry| {

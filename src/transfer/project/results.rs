@@ -143,6 +143,8 @@ struct ResultFile {
     sent_hash: Option<ContentHash>,
     /// The time of the last change, unless the command wrote the file.
     unchanged_since: Option<SystemTime>,
+    /// For a file that an earlier job has left, the oldest project file that is newer. Otherwise it is empty.
+    older_than: Vec<u8>,
     rank: u32,
 }
 
@@ -154,6 +156,7 @@ impl ResultFile {
             mode: self.mode,
             hash: self.sent_hash.map(Vec::from).unwrap_or_default(),
             unchanged_since: self.unchanged_since.map(Into::into),
+            older_than: self.older_than.clone(),
             rank: self.rank,
         };
         files::send(to, file, &self.source, &self.metadata, limit, |_| ())
@@ -291,8 +294,11 @@ impl ResultLister<'_> {
 
         let sent_hash = self.baseline.sent_hash(path);
         let unchanged_since = self.baseline.unchanged_since(path, &source, &metadata);
+        let left_at = metadata.modified().ok().filter(|_| sent_hash.is_none() && unchanged_since.is_some());
+        let older_than = left_at.and_then(|time| self.baseline.oldest_file_after(time)).unwrap_or_default().to_vec();
+
         let path = path.to_owned();
-        self.files.push(ResultFile { path, source, mode, metadata, sent_hash, unchanged_since, rank: 0 });
+        self.files.push(ResultFile { path, source, mode, metadata, sent_hash, unchanged_since, older_than, rank: 0 });
         Ok(())
     }
 }

@@ -147,3 +147,17 @@ quiet remuda run . -d --job again --fetch README -- sh -c 'echo job > README'; c
 quiet remuda fetch; cat README README.again
 #> work;
 #> job
+
+## a leftover stays older than the source that has changed since it was built
+echo /build > .gitignore; echo 1 > source; remuda run . -- sh -c 'mkdir build; cp source build/app; cp source build/tool'
+echo 2 > source; quiet remuda run . --fetch build -- cp source build/app; ls -tm source build/*
+#> build/app, source, build/tool
+
+## a source that the job has changed is newer than a local build, unless that would hide an edit
+echo built > .gitignore; echo old > source
+quiet remuda run . -d --fetch source -- sh -c 'echo new > source'; sleep 0.1; touch built; sleep 0.1; quiet remuda fetch; ls -tm source built
+#> source, built
+quiet remuda run . -d --fetch source -- sh -c 'echo newer > source'; echo edit >> README; remuda fetch; ls -tm source README
+#> warning: source: is dated before your later edits; touch it if you have built anything from its old contents
+#> source
+#> README, source

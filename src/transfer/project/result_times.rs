@@ -1,0 +1,93 @@
+//! Chooses the modification times of fetched files, so that the local `make` rebuilds what it has to.
+//!
+//! | The fetched file | Its time |
+//! |---|---|
+//! | Was left by an earlier job, and is older than some project files on the worker | Just before those files |
+//! | Any other | That of the upload, between the job's sources and later edits |
+//!
+//! A project file that the job has changed must also be newer than what was built locally in the meantime. Such a fetch
+//! gets the current time instead of that of the upload, unless that would hide an edit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use remuda_wire::agent::v1::ProjectFile;
+
+use super::files::{as_path, is_in_git_directory};
+use super::index::{FileHashIndex, SigningKey, changed_at};
+use super::merge::Destination;
+use crate::{Report, is_below};
+
+/// The range of times that the files of one fetch share. Each rank adds a nanosecond.
+const RANK_RANGE: Duration = Duration::from_millis(1);
+
+/// The times of one fetch.
+pub(super) struct ResultTimes<'a> {
+    top: &'a Path,
+    destination: &'a Destination,
+    /// The ranks of the files that have got the time of the upload.
+    ranks: BTreeMap<PathBuf, u32>,
+    /// The project files whose contents the fetch has changed.
+    changed_sources: BTreeSet<PathBuf>,
+}
+
+impl<'a> ResultTimes<'a> {
+    pub(super) fn new(top: &'a Path, destination: &'a Destination) -> Self {
+        Self { top, destination, ranks: BTreeMap::new(), changed_sources: BTreeSet::new() }
+    }
+
+    /// Dates the file at `place`, which is or becomes the local version of `file` at the relative path `path`.
+    pub(super) fn set(&mut self, place: &Path, path: &[u8], file: &ProjectFile) {
+        let Some(sent_at) = self.destination.sent_at.filter(|_| !place.is_symlink()) else { return };
+        let newer_source = Some(&file.older_than).filter(|source| !source.is_empty() && is_below(source));
+
+        if let Some(time) = newer_source.and_then(|source| self.modified(as_path(source))) {
+            set_time(place, time.min(sent_at) - RANK_RANGE, file.rank);
+        } else {
+            set_time(place, sent_at, file.rank);
+            self.ranks.insert(as_path(path).to_owned(), file.rank);
+        }
+    }
+
+    /// Records that the fetch has changed the contents of a project file.
+    pub(super) fn add_changed_source(&mut self, path: &[u8]) {
+        self.changed_sources.insert(as_path(path).to_owned());
+    }
+
+    /// Moves the fetched files to the present if a project file is among them, or warns if that is not safe.
+    pub(super) fn finish(&self, report: &mut Report) {
+        let Some(sent_at) = self.destination.sent_at else { return };
+        // Use the file system's clock, which lags behind the system's, so that the next edit is not older.
+        let written_at = |path: &PathBuf| fs::metadata(self.top.join(path)).ok().map(|found| changed_at(&found));
+        let Some(now) = self.changed_sources.iter().filter_map(written_at).max() else { return };
+
+        if self.has_edits_since(sent_at) {
+            let message = "is dated before your later edits; touch it if you have built anything from its old contents";
+            return report.warn_about_each(&self.changed_sources, message);
+        }
+        for (path, rank) in &self.ranks {
+            set_time(&self.top.join(path), sent_at.max(now - RANK_RANGE), *rank);
+        }
+    }
+
+    /// Returns `true` if a project file other than the fetched ones was modified after `time`.
+    fn has_edits_since(&self, time: SystemTime) -> bool {
+        let Some(index) = &self.destination.project_index else { return false };
+        let index = FileHashIndex::load(index, &SigningKey::default());
+
+        let paths = index.files.keys().filter(|path| !is_in_git_directory(path)).map(|path| as_path(path));
+        paths.filter(|path| !self.ranks.contains_key(*path)).any(|path| self.modified(path) > Some(time + RANK_RANGE))
+    }
+
+    fn modified(&self, path: &Path) -> Option<SystemTime> {
+        self.top.join(path).symlink_metadata().ok().filter(fs::Metadata::is_file)?.modified().ok()
+    }
+}
+
+fn set_time(path: &Path, start: SystemTime, rank: u32) {
+    let time = start + Duration::from_nanos(rank.into()).min(RANK_RANGE - Duration::from_nanos(1));
+    // Some file systems cannot set times, which is no reason to lose the result.
+    let _ = File::open(path).and_then(|opened| opened.set_modified(time));
+}
