@@ -217,6 +217,7 @@ impl<'a> Merger<'a> {
         let local = tree.path(&file.path);
         let backups = self.destination.backups.as_ref().map(|backups| backups.with_added_extension(extension));
 
+        let had_copy = backups.as_ref().is_some_and(|it| it.join(as_path(&file.path)).symlink_metadata().is_ok());
         let place = match backups.filter(|backups| save_copy(&local, backups, &file.path).is_ok()) {
             Some(backups) => backups,
             None => {
@@ -225,6 +226,9 @@ impl<'a> Merger<'a> {
             }
         };
         self.warn(file, &format!("was replaced; {what} is in {}", shown(&place)));
+        if had_copy && extension.is_empty() && place.is_absolute() {
+            self.warn(file, "only its last replaced version is kept, so the copy from an earlier fetch is gone");
+        }
         Ok(())
     }
 

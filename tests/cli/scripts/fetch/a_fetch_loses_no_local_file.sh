@@ -67,10 +67,11 @@ remuda run . --fetch app -- true 2>&1 | sort; cat app "$(saved app)"
 #> 2
 #> 1
 for text in old new; do echo $text > app; exits 0 'your version is in' remuda run . --fetch app -- true; done
+echo newest > app; exits 0 'the copy from an earlier fetch is gone' remuda run . --fetch app -- true
 cat app; find ~ -path '*/replaced/*' -name app -exec cat {} + | sort
 #> 2
 #> 1
-#> new
+#> newest
 
 ## results keep their order, between the sources and later edits
 echo '*.o' > .gitignore; quiet remuda run . -d --fetch '*.o' -- sh -c 'touch -d 2001-01-01 b.o; touch a.o c.o -d 2002-01-01'
