@@ -161,8 +161,8 @@ pub(super) async fn departure(stage: &mut Stage) -> Step {
     stage.end_lease("busy", JobOutcome::Success).await?;
     stage.clean("busy", Retired).await?;
     stage.report_workers(&["maintained"]).await?;
-    // It returns cordoned, because an operator had taken it out of service.
-    stage.clean("maintained", Ready).await?;
+    // The operator's order outlasts the departure.
+    stage.clean("maintained", Maintenance).await?;
     stage.end_lease("switched-off", JobOutcome::Success).await?;
     stage.expect_state("switched-off", Retired, "its host left before the job ended").await?;
 
