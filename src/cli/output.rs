@@ -217,7 +217,8 @@ mod tests {
             value,
             serde_json::json!({"workers": [{
                 "name": "pools/p/workers/w", "state": "STATE_AVAILABLE", "uses": "7",
-                "capabilities": [], "missingCapabilities": [], "recovering": [], "failedJobs": [], "falls": []
+                "capabilities": [], "missingCapabilities": [], "recovering": [], "failedJobs": [], "falls": [],
+                "obligations": []
             }]})
         );
     }
