@@ -118,7 +118,9 @@ impl World {
             (true, false) => v1::Declaration::Broken,
             (true, true) => v1::Declaration::DoNotReuse,
         };
-        let answered = !self.faulty() || self.probed_service_down_until <= self.now;
+        // A low disk is the host's fault, so only a probe that fails on one worker counts toward probation and flapping.
+        let is_worker_faulty = self.fault(50);
+        let answered = !is_worker_faulty && (!self.faulty() || self.probed_service_down_until <= self.now);
         self.faults.probe_failures += u64::from(!answered && completed);
         let probe =
             |probe: &v1::Probe| v1::ProbeResult { name: probe.name.clone(), passed: answered, ..Default::default() };
