@@ -19,6 +19,8 @@ use crate::raft::view::TransferError;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between `Identify` calls to a replica that is starting.
 const IDENTIFY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long followers get to respond before their silence makes the leader refuse a removal.
+const FOLLOWER_CONTACT_DELAY: Duration = Duration::from_millis(500);
 
 /// An error from adding or removing a member. Except for `Transfer` and `Unknown`, nothing was changed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -162,6 +164,12 @@ impl Node {
         let mut view = self.inspect_stable_members(&mut last).await?;
         if view.membership.get_node(&id.0).is_none() {
             return Ok(());
+        }
+
+        // A leader that has just taken over, as it does during a removal, may not have heard from every follower yet.
+        if removal(&view.voters(), &view.progress, id.0).is_err() {
+            tokio::time::sleep(FOLLOWER_CONTACT_DELAY).await;
+            view = self.inspect_members(&mut last).await.ok_or(MembershipError::NotLeader)?;
         }
 
         // A stalled voter responds to heartbeats, but the remaining majority cannot rely on it.
