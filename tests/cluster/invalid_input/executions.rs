@@ -100,6 +100,8 @@ impl Method {
             .invalid_alone("copy.receive.path", &["copy.receive.path", "copy"], [zero.clone()])
             .invalid_alone("copy.receive.into_folder", &["copy.receive.path", "copy"], [true.into()])
             .invalid_alone("copy.project", &["copy"], [json!({})])
+            .any("copy.project.checkout", "any number identifies a checkout")
+            .any("copy.project.discard_cached", "a flag")
             .invalid_alone("copy.results.paths", &["copy.results.paths", "copy"], [json!([zero]), json!([above])])
     }
 

@@ -13,6 +13,12 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
     let service = |name: &str| format!("remuda.v1.WorkerService/{name}");
     let good = || json!({"name": world.held.worker.as_str()});
     let worker_action = |name: &str| method(&service(name), good()).worker_action(world);
+    let order = |name: &str| {
+        worker_action(name)
+            .invalid_alone("source.kind", &["source.kind"], [3.into(), 4.into(), 99.into()])
+            .invalid_alone("source.kind", &["source.selection"], [2.into()])
+            .invalid_alone("source.selection", &["source.selection"], ["host=h".into()])
+    };
     let retired = || ("name", Value::from(RETIRED));
     let now = "a flag";
     let another = || ("epoch", Value::from(1));
@@ -26,23 +32,21 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
             .refused("WORKER_NOT_FOUND", &[("name", "pools/default/workers/nobody".into())])
             .read(),
         list(world).await?,
-        worker_action("CordonWorker").refused("WRONG_STATE", &[retired()]),
-        worker_action("UncordonWorker").refused("WRONG_STATE", &[retired()]),
-        worker_action("DrainWorker")
+        order("CordonWorker").refused("WRONG_STATE", &[retired()]),
+        order("UncordonWorker").refused("WRONG_STATE", &[retired()]),
+        order("DrainWorker")
             .invalid_duration("deadline")
             .bad("then", [99.into(), (-1).into()])
             .refused("STALE_LEASE", &[another()])
             .refused("WRONG_STATE", &[retired()]),
-        worker_action("SetMaintenance")
+        order("SetMaintenance")
             .any("now", now)
             .any("hold", now)
             .refused("STALE_LEASE", &[another()])
             .refused("STALE_LEASE", &[another(), ("hold", true.into()), ("now", true.into())])
             .refused("WRONG_STATE", &[retired()]),
-        worker_action("ResumeWorker")
-            .refused("WRONG_STATE", &[retired()])
-            .refused("WRONG_STATE", &[("actor", "me".into())]),
-        worker_action("RetireWorker")
+        order("ResumeWorker").refused("WRONG_STATE", &[retired()]).refused("WRONG_STATE", &[("actor", "me".into())]),
+        order("RetireWorker")
             .any("now", now)
             .refused("SESSION_ENDED", &[("session", world.sessions.1.into())])
             .refused("SESSION_ENDED", &[("session", u64::MAX.into())])
