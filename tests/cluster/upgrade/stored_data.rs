@@ -29,6 +29,8 @@ use remuda_tests::support::program;
 
 /// Fields that are not compared, because they depend on the current time or on the responding replica.
 const VOLATILE_FIELDS: [&str; 3] = ["header", "remaining", "renewAfter"];
+/// The most by which the wall clock and log time can differ where the wall clock is used.
+const TWO_TICKS_SECONDS: f64 = 0.2;
 
 #[test]
 fn opens_data_directories_of_every_release() {
@@ -120,9 +122,20 @@ fn check_fields_preserved(path: &str, before: &Value, now: &Value) -> Result<()>
                 check_fields_preserved(&format!("{path}[{number}]"), before, now)?;
             }
         }
+        // Releases before 0.6.0 showed the times of a return in log time, which advances in ticks.
+        (Value::String(before), Value::String(now)) if is_time_of_return(path) => {
+            let [old, new] = [before, now].map(|text| text.trim_end_matches('s').parse::<f64>());
+            ensure!((old? - new?).abs() <= TWO_TICKS_SECONDS, "{path} was {before} and is {now}");
+        }
         _ => ensure!(before == now || (now.is_null() && is_unset(before)), "{path} was {before} and is {now}"),
     }
     Ok(())
+}
+
+fn is_time_of_return(path: &str) -> bool {
+    path.starts_with("returns.json")
+        && !path.contains(".receipt")
+        && (path.ends_with(".took") || path.ends_with(".after"))
 }
 
 /// Returns `true` for the default values that the CLI prints for unset fields, and that canonical JSON omits.
