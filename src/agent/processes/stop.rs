@@ -77,7 +77,7 @@ pub(crate) fn stop(
     termination.close_leases()?;
     let _held = termination.hold_fresh_root_resources()?;
     let left = termination.terminate(grace, || false)?;
-    if left.is_empty() {
+    if termination.seen.is_empty() && left.is_empty() {
         return termination.kill(left);
     }
 
