@@ -8,6 +8,7 @@
 cluster() {
   mount -t tmpfs tools /mnt; cp -a "$TOOLS/sccache" /mnt
   WORKERS=0 dev --root off; start_workers 2 "$@"
+  trap 'stop_agents agent; kill $DEV; wait' EXIT
 }
 
 # compete SCCACHE: compiles a program that exits with 2, while another job with a correct program has a server running.
