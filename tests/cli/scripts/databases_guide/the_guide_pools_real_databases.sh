@@ -22,7 +22,7 @@ remuda run --pool db -- true 2>&1 | tail -n 1
 
 # Cleaning ends a session that was left open.
 quiet remuda acquire --pool db/db-1 --job open --wait 1m; $admin/shop_1 -c 'SELECT pg_sleep(50)' &> /dev/null &
-when "$admin -c 'SELECT wait_event FROM pg_stat_activity' | grep PgSleep"; remuda return --job open > /dev/null
+when "$admin -c 'SELECT wait_event FROM pg_stat_activity' | grep PgSleep"; remuda return --job open --work-stopped > /dev/null
 #> [exit 0]
 wait $!
 #> [exit 2]

@@ -11,6 +11,7 @@ when 'remuda jobs soak | grep failed'; remuda logs -f soak
 #> done
 #> [exit 3]
 cd below; remuda fetch
+#> remuda: the files go to /{}/shop; --to chooses another directory
 #> out/report
 cat ../out/report
 #> 7
