@@ -6,7 +6,7 @@
 # Starts the agent, and waits for its worker.
 container_agent() {
   env -u REMUDA_ENDPOINTS setpriv --bounding-set -sys_admin remuda agent --config /mnt/agent.toml 2>> ~/agent.log &
-  AGENTS[agent]=$!; trap 'stop_agents agent; kill $DEV; wait' EXIT
+  AGENT=$!; trap 'kill $AGENT; wait $AGENT; kill $DEV; wait' EXIT
   when_workers available 1
 }
 job() { remuda run --wait 30s --wait-clean -- sh -c "$1"; }

@@ -14,7 +14,7 @@ unprivileged_agent() {
   (cd / && exec env -i PATH=/usr/bin:/bin REMUDA_WITHOUT=namespaces unshare --mount --ipc sh -c '
     mount -t tmpfs private /tmp && mkdir -m 700 /tmp/of-another-user &&
     exec setpriv --reuid 65534 --regid 65534 --clear-groups /mnt/remuda agent --config /mnt/agent.toml') 2> ~/agent.log &
-  AGENTS[agent]=$!; trap 'stop_agents agent; kill $DEV; wait' EXIT
+  AGENT=$!; trap 'kill $AGENT; wait $AGENT; kill $DEV; wait' EXIT
   when_workers available 1
 }
 

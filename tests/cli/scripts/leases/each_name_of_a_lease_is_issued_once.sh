@@ -27,7 +27,7 @@ quiet remuda renew w-1 --job mine; quiet remuda return --job mine
 
 ## only one of several commands gets a lease file
 when_workers available 3
-for copy in 1 2 3; do (remuda acquire --lease-file lease.json &> /dev/null; echo $?) & done | sort | xargs
+for _ in 1 2 3; do (remuda acquire --lease-file lease.json &> /dev/null; echo $?) & done | sort | xargs
 #> 0 2 2
 when_workers available 2; quiet remuda return --lease-file lease.json
 
