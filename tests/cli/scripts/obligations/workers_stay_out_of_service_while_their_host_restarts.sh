@@ -21,7 +21,7 @@ done
 ## an action that skips all workers of a stopped agent says so
 start_agent agent; when_workers available 1; stop_agents agent; when_workers retired 1
 remuda worker retire --pool db --selector os=linux > /dev/null
-#> warning: nothing was changed, because all selected workers are retired: db/w. Some actions apply to a retired worker only if you name it.
+#> warning: nothing was changed, because all selected workers are retired: db/w.
 
 ## a drain reports the reason that it replaces
 start_agent agent; when_workers available 1
