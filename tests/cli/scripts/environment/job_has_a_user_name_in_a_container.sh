@@ -18,7 +18,7 @@ WORKERS=0 dev --root off; configure "cleaning.baseline.guarded=['/etc/passwd']"
 printf '%s\n' "endpoints = ['$REMUDA_ENDPOINTS']" 'state_dir = "/mnt/state"' 'cgroup = "off"' \
   "uids_from = $((1900000000 + (FIRST_PORT / 200 << 16)))" "$(worker default w-1)" > /mnt/agent.toml
 check='[ "$(id -un) $(id -gn)" = "$USER $USER" ] && [ "$(getent passwd $USER | cut -d : -f 6)" -ef ~ ] && id -u'
-container_agent; first=$(job "$check"); stop_agents agent; container_agent
+container_agent; first=$(job "$check"); kill $AGENT; wait $AGENT; container_agent
 [ "$(job "$check")" = "${first:?}" ] && grep -c :$first: /etc/passwd /etc/group
 #> /etc/passwd:1
 #> /etc/group:1
