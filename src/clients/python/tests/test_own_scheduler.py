@@ -154,7 +154,11 @@ def two_copies_survive_leftovers_and_a_bad_runner(lab):
         lab.guide.shell("schedulers+=($!)")
 
     def deadlines():
-        return {worker.lease.job_id: worker.lease.deadline_ms for worker in lab.admin.workers("linux") if worker.HasField("lease")}
+        return {
+            worker.lease.job_id: worker.lease.deadline_ms
+            for worker in lab.admin.workers("linux")
+            if worker.HasField("lease")
+        }
 
     until(lambda: jobs <= set(started(lab)) and set(deadlines()) == stuck, 600, "the other jobs to finish")
     before = deadlines()
