@@ -17,6 +17,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
@@ -50,6 +51,11 @@ pub(crate) fn run_isolated(test: &str, body: impl FnOnce() -> Result<()>) {
         eprintln!("skipped: {why}");
         return;
     }
+
+    // The tests take turns, because they use one cgroup and observe the kernel's keys, which no namespace hides.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+
     // Build the executable now, while the machine's own directories are still visible.
     let program = remuda_tests::support::program::path();
     let me = std::env::current_exe().expect("a test knows its executable");
