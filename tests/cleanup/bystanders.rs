@@ -21,7 +21,7 @@ const SETUPS: [AgentSetup; 4] = [AgentSetup::User, AgentSetup::BareUser, AgentSe
 /// The dirty jobs that are left out, because each takes a whole CPU or fills the disk.
 const EXPENSIVE_KINDS: [&str; 2] = ["memory-hog", "output-that-never-ends"];
 
-/// What a bystander does with the job's working directory, which is `$work`.
+/// The ways in which a bystander uses the job's working directory, which is `$work`.
 struct Role {
     name: &'static str,
     script: &'static str,

@@ -50,7 +50,7 @@ pub struct Destination {
     pub project_index: Option<PathBuf>,
 }
 
-/// What is known about one requested path. The hashes are `None` if there is no such version.
+/// The known versions of one requested path. The hashes are `None` if there is no such version.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Versions {
     pub(super) job: ContentHash,

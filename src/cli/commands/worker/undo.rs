@@ -47,8 +47,8 @@ impl Undo {
     }
 }
 
-/// What an `uncordon` or `resume` has removed, and what still keeps its workers out of service. Each map has the names
-/// of the workers, by the description of their obligation.
+/// The obligations that an `uncordon` or `resume` has removed, and those that remain. Each map lists the names of the
+/// workers under the description of their obligation.
 #[derive(Default)]
 pub(super) struct UndoReport {
     removed: BTreeMap<String, Vec<String>>,
@@ -106,5 +106,7 @@ pub(super) fn report_unlisted_revocation(before: &Worker, after: &Worker) {
         _ => return,
     };
     let name = short_name(&before.name);
-    streams::print_note(format_args!("warning: revoked {revoked} for {name}, whoever had ordered or reported it"));
+    streams::print_note(format_args!(
+        "warning: revoked {revoked} for {name}; it may have come from another operator or a job"
+    ));
 }

@@ -261,7 +261,7 @@ impl Worker {
         before.iter().filter(|record| is_removed(record)).cloned().collect()
     }
 
-    /// Removes the worker's holds, retirements or departure, whoever has given them.
+    /// Removes the worker's holds, retirements or departure, regardless of their actors.
     pub(crate) fn end_obligations(&mut self, kind: &ObligationKind) {
         if self.records().is_empty() {
             self.revoke_orders_like(kind);

@@ -12,7 +12,7 @@ use crate::time::LogTime;
 /// One reason why a worker must not be offered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Obligation {
-    /// What the obligation demands.
+    /// The kind of obligation.
     pub kind: ObligationKind,
     /// How the obligation was given.
     pub source: Source,
@@ -23,7 +23,7 @@ pub struct Obligation {
     pub(crate) uncordon_ends: UncordonEnds,
 }
 
-/// What an [`Obligation`] demands.
+/// The kind of an [`Obligation`], which determines its effect on the worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ObligationKind {
     /// The worker gets no new lease.
