@@ -27,7 +27,7 @@ when "readlink /proc/$!/cwd | grep w-1"; remuda return > /dev/null; wait $!; ls 
 
 ## it also waits if the job has deleted its directory
 mkdir -p w-1; configure "cleaning.folders=['$PWD/{worker}']" cleaning.wait_for_processes=true lease.stop_grace=20s
-quiet remuda acquire --wait 30s; start_inside 2; rmdir w-1; mkdir w-1
+quiet remuda acquire --wait 30s; start_inside 4; rmdir w-1; mkdir w-1
 remuda return > /dev/null; readlink /proc/$!/cwd; remuda returns get w-1 | grep -c "waited-for=1 .sleep($!)"
 #> 1
 
