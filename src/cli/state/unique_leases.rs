@@ -60,7 +60,7 @@ pub(crate) async fn lock_directory_of(file: &Path) -> Result<Option<File>, Failu
     }
 }
 
-/// Fails if the lease's pool has unique job ids. Call this for a lease that was found without its job id, epoch or file.
+/// Fails if the pool has unique job ids. Call this for a lease that was found without its job id, epoch or file.
 pub(crate) async fn check_may_guess(client: &Client, key: &LeaseKey) -> Result<(), Failure> {
     if !has_unique_job_ids(client, key.worker.pool()).await? {
         return Ok(());
