@@ -5,7 +5,7 @@
 //!   earlier release ─upgrade─> lost disk ─> 5 replicas ─> 3 ─> new addresses ─> backup ─> all destroyed ─> restored
 //!   one job         ─────────────────────────────────────────────────────────────────────────────────────> its end
 //! ```
-//! Replicas, agents and commands are real processes, run as docs/operations/maintenance.md describes. The clients
+//! Replicas, agents and commands are real processes, run as docs/operations/replicas.md describes. The clients
 //! measure the impact of each step. During planned steps, none of their calls may fail.
 
 mod clients;

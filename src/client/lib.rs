@@ -48,7 +48,7 @@
 
 /// Includes the manual's client page, so that its examples are compiled as doctests.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/guides/rust-and-grpc.md")]
+#[doc = include_str!("../../docs/guides/rust.md")]
 struct ManualDoctests;
 
 mod acquire;

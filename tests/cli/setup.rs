@@ -9,11 +9,11 @@ use anyhow::{Context as _, Result, ensure};
 use remuda_tests::support::machine::Machine;
 use remuda_tests::support::tools;
 
+const BACKUPS: &str = include_str!("../../docs/operations/backups.md");
+const CERTIFICATES: &str = include_str!("../../docs/operations/certificates.md");
 const INSTALL: &str = include_str!("../../docs/operations/install.md");
-const MAINTENANCE: &str = include_str!("../../docs/operations/maintenance.md");
 const NETWORK: &str = include_str!("../../docs/operations/network.md");
-const SECURITY: &str = include_str!("../../docs/operations/security.md");
-const TROUBLESHOOTING: &str = include_str!("../../docs/operations/troubleshooting.md");
+const REPLICAS: &str = include_str!("../../docs/operations/replicas.md");
 /// The timeout for a whole scenario, which starts up to a dozen daemons one after another.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(8 * 60);
 
@@ -77,14 +77,14 @@ fn recovery_needs_neither_dns_nor_the_first_replica() -> Result<()> {
 fn manual_takes_a_cluster_through_a_year_without_losing_a_job() -> Result<()> {
     let files = [
         ("install", code_blocks(INSTALL, "## Set up a cluster", "sh")?),
-        ("add", code_blocks(MAINTENANCE, "### Add replicas", "sh")?),
-        ("update-hosts", code_blocks(MAINTENANCE, "### Update hosts and logins", "sh")?),
+        ("add", code_blocks(REPLICAS, "### Add replicas", "sh")?),
+        ("update-hosts", code_blocks(REPLICAS, "### Update hosts and logins", "sh")?),
         ("haproxy.cfg", code_blocks(NETWORK, "## Put a load balancer in front", "text")?),
         ("balancer", code_blocks(NETWORK, "## Put a load balancer in front", "sh")?),
-        ("reinstall", code_blocks(MAINTENANCE, "### Reinstall a replica", "sh")?),
-        ("renew", code_blocks(SECURITY, "### Renew certificates", "sh")?),
-        ("replace", code_blocks(MAINTENANCE, "### Replace or remove a replica", "sh")?),
-        ("restore", code_blocks(TROUBLESHOOTING, "## Restore", "sh")?),
+        ("reinstall", code_blocks(REPLICAS, "### Reinstall a replica", "sh")?),
+        ("renew", code_blocks(CERTIFICATES, "## Renew certificates", "sh")?),
+        ("replace", code_blocks(REPLICAS, "### Replace or remove a replica", "sh")?),
+        ("restore", code_blocks(BACKUPS, "## Restore", "sh")?),
     ];
     let Some(output) = simulate(include_str!("setup/year.sh"), &files)? else { return Ok(()) };
     let expected = [
@@ -132,7 +132,7 @@ fn join_succeeds_only_if_the_host_serves_a_worker_at_an_address_that_works() -> 
 #[test]
 #[ignore = "relies on the leader calling within three seconds; `make test-clusters` runs it"]
 fn founding_bundle_rejoins_a_cluster_that_has_grown() -> Result<()> {
-    let files = [("add", code_blocks(MAINTENANCE, "### Add replicas", "sh")?)];
+    let files = [("add", code_blocks(REPLICAS, "### Add replicas", "sh")?)];
     let Some(output) = simulate(include_str!("setup/founder.sh"), &files)? else { return Ok(()) };
     ensure!(reports(&output) == ["same cluster: yes"], "{output}");
     Ok(())

@@ -20,9 +20,9 @@ SELECT_CLUSTER = "export REMUDA_CLUSTER=prod\n"
 SETTLE_TIMEOUT = 180
 
 
-def maintenance(heading: str) -> str:
-    """Return the first block of commands in a section of the maintenance page."""
-    return code_blocks(read_page("operations/maintenance.md"), heading)[0]
+def procedure(page: str, heading: str) -> str:
+    """Return the first block of commands in a section of an operations page."""
+    return code_blocks(read_page(f"operations/{page}.md"), heading)[0]
 
 
 class Deployment:

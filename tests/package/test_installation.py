@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 
 from containers import USER, Container
-from deployment import AGENT, INSTALLATION, SERVER, Deployment, maintenance
+from deployment import AGENT, INSTALLATION, SERVER, Deployment, procedure
 from remuda_testbed.manual import code_blocks, read_page
 
 # The most commands that the installation page may need, up to and including the first job.
@@ -35,7 +35,7 @@ def test_installation_is_secure_and_repeatable(cluster: Deployment) -> None:
         cluster.set_up()
         assert checksums()[:3] == files[:3]
 
-        cluster.run(code_blocks(read_page("operations/security.md"), "### Renew certificates")[0])
+        cluster.run(procedure("certificates", "## Renew certificates"))
         assert set(checksums()[:3]).isdisjoint(files)
     assert cluster.invocations() == invocations
 
@@ -47,7 +47,7 @@ def test_grown_cluster_works_without_its_first_replica(cleanup: ExitStack) -> No
     cluster.run("remuda account create bob --role client --invite | remuda login bob -")
 
     with cluster.load("grow"):
-        cluster.run(maintenance("### Add replicas"))
+        cluster.run(procedure("replicas", "### Add replicas"))
         cluster.wait_for("remuda cluster status --check")
         cluster.run("remuda --cluster bob pool list")
         cluster.replicas[0].run(f"systemctl stop {SERVER}")

@@ -3,7 +3,7 @@
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from deployment import AGENT, SERVER, SETTLE_TIMEOUT, Deployment, maintenance
+from deployment import AGENT, SERVER, SETTLE_TIMEOUT, Deployment, procedure
 from remuda_testbed import until
 
 
@@ -14,7 +14,7 @@ def test_misspelled_setting_stops_a_rolling_restart(cluster: Deployment) -> None
 
     with cluster.load("misspelled"):
         # The manual's commands find the mistake before they stop anything.
-        assert "every_minute" in cluster.try_run(maintenance("## Restart")).stderr
+        assert "every_minute" in cluster.try_run(procedure("replicas", "## Restart")).stderr
         assert cluster.invocations() == before
 
         # Without that check, the first restart fails, and the other two replicas keep serving.
@@ -25,7 +25,7 @@ def test_misspelled_setting_stops_a_rolling_restart(cluster: Deployment) -> None
 
         for replica in cluster.replicas:
             replica.run("sed -i /every_minute/d /etc/remuda/server.toml")
-        cluster.run(maintenance("## Restart"))
+        cluster.run(procedure("replicas", "## Restart"))
         assert len(cluster.invocations() - before) == 3
 
 
@@ -82,7 +82,7 @@ def test_jobs_run_through_reboots_of_all_replicas(cluster: Deployment) -> None:
             replica.reboot()
 
     before = cluster.host.show(AGENT, "InvocationID")
-    cluster.run("echo host-1 >hosts.txt\n" + maintenance("### Reboot all hosts"))
+    cluster.run("echo host-1 >hosts.txt\n" + procedure("maintenance", "## Reboot all hosts"))
     cluster.wait_until_healthy()
     assert cluster.job("echo back") == "back"
     assert cluster.host.show(AGENT, "InvocationID") != before

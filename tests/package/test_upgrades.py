@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from containers import USER, Container, find_package
-from deployment import AGENT, INSTALLATION, Deployment, maintenance
+from deployment import AGENT, INSTALLATION, Deployment, procedure
 
 RELEASES = ["0.2.0", "0.3.0", "0.4.0", "0.5.0"]
 
@@ -33,13 +33,13 @@ def test_upgrade_and_rollback_keep_settings_and_jobs(cleanup: ExitStack, release
     shutil.copy(find_package(), cluster.laptop.path(f"/home/{USER}"))
 
     with cluster.load("upgrade"):
-        print(cluster.run("exec 2>&1\n" + maintenance("## Upgrade")))
+        print(cluster.run("exec 2>&1\n" + procedure("upgrades", "## Upgrade")))
         assert {running_version(*service) for service in cluster.services} == {new_version}
         assert settings() == before
 
         for container, unit in cluster.services[2:]:
             shutil.copy(find_package(release), container.path(f"/home/{USER}/remuda_OLD.deb"))
-            container.run(maintenance("### Roll back"), USER)
+            container.run(procedure("upgrades", "## Roll back"), USER)
             cluster.wait_for("remuda cluster status --check")
             assert release in running_version(container, unit)
             container.install()

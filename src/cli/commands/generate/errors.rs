@@ -12,7 +12,7 @@ of an error that `remuda` prints. `remuda explain REASON` shows the entry for on
 
 The outcome tells you whether the call had an effect. `absent` means that it had none and never will. `unknown` means \
 that it may have had one, or may still have one. If the outcome depends on the call, each error reports its own. \
-[Rust and gRPC](../guides/rust-and-grpc.md#absent-and-unknown) explains how to retry.";
+[The gRPC guide](../guides/grpc.md#absent-and-unknown) explains how to retry.";
 
 /// Returns the error reference page as Markdown.
 pub(super) fn render_page() -> String {

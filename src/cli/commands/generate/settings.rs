@@ -7,7 +7,7 @@ use super::page::{Page, format_choices, inline_code, to_markdown_sentence};
 const PAGE_INTRO: &str = "\
 This page lists every setting of a replica (`remuda server --config FILE`) and of an agent (`remuda agent --config \
 FILE`). You can set each one in the TOML file, in an environment variable, or with `--set KEY=VALUE`. A flag overrides \
-a variable, and a variable overrides the file. [Configure by hand](clusters.md#configure-by-hand) shows complete files \
+a variable, and a variable overrides the file. [Configure by hand](../operations/install.md#configure-by-hand) shows complete files \
 and recommends values.";
 
 /// Returns the settings reference page as Markdown.

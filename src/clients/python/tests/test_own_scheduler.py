@@ -60,7 +60,7 @@ def test_guide(lab):
     assert len(guide.block("# scheduler.py").splitlines()) < 80
     guide.save("host.toml")
     guide.save("scheduler.py")
-    for text in ("pool create linux", "agent --config", "remuda renew", "cat >bin/runner"):
+    for text in ("pool apply", "agent --config", "remuda renew", "cat >bin/runner"):
         guide.run(text)
 
     assert guide.run("python3 scheduler.py").count("exited with 0") == 6
