@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 use remuda_daemon::log;
 use rustix::event::{PollFd, PollFlags};
-use rustix::io::Errno;
+use rustix::io::retry_on_intr;
 use serde::{Deserialize, Serialize};
-use tokio::signal::unix::{SignalKind, signal};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::{Report, Sender, Target, limits, pattern, project, receive};
 
@@ -43,28 +44,13 @@ pub enum Task {
 
 /// Percent-encodes arbitrary bytes, so that they can be stored as a command argument in JSON.
 pub fn encode_argument(argument: &[u8]) -> String {
-    let mut text = String::with_capacity(argument.len());
-    for byte in argument {
-        match byte {
-            b'%' | 0..b' ' | 0x7f.. => text.push_str(&format!("%{byte:02x}")),
-            _ => text.push(char::from(*byte)),
-        }
-    }
-    text
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    percent_encode(argument, ESCAPED).to_string()
 }
 
 /// Decodes an argument that was encoded by [`encode_argument`].
 pub fn decode_argument(text: &OsStr) -> OsString {
-    let text = text.as_bytes();
-    let mut word = Vec::new();
-    let mut at = 0;
-    while let Some(byte) = text.get(at) {
-        let number = text.get(at + 1..at + 3).and_then(|digits| std::str::from_utf8(digits).ok());
-        let number = number.and_then(|digits| u8::from_str_radix(digits, 16).ok()).filter(|_| *byte == b'%');
-        word.push(number.unwrap_or(*byte));
-        at += if number.is_some() { 3 } else { 1 };
-    }
-    OsString::from_vec(word)
+    OsString::from_vec(percent_decode(text.as_bytes()).collect())
 }
 
 /// Runs a copy task. `paths` are the sources when sending, or the single destination when receiving. Exits with status
@@ -74,7 +60,8 @@ pub fn run(task: Task, paths: &[OsString]) -> ExitCode {
     let result = match task {
         Task::Send => send(paths, &mut report),
         Task::Receive { into_folder } => receive_files(paths, into_folder, &mut report),
-        Task::Project => receive_project(&mut report),
+        Task::Project => InterruptibleStdin::new()
+            .and_then(|input| project::receive(&project_location(), input, raw_stdout()?, &mut report)),
         Task::Results => {
             let limit = std::env::var(RESULTS_LIMIT_VARIABLE).ok().and_then(|bytes| bytes.parse().ok());
             let nanos = std::env::var(JOB_START_VARIABLE).ok().and_then(|nanos| nanos.parse().ok());
@@ -95,7 +82,7 @@ fn send(paths: &[OsString], report: &mut Report) -> io::Result<()> {
     let mut sender = Sender::new(raw_stdout()?, report);
     for path in paths {
         let path = expand_home(path);
-        let found = if path.symlink_metadata().is_ok() { Vec::new() } else { pattern::expand_glob(&path) };
+        let found = pattern::expand_glob(&path);
         for path in if found.is_empty() { vec![path] } else { found } {
             sender.send(&path)?;
         }
@@ -105,16 +92,8 @@ fn send(paths: &[OsString], report: &mut Report) -> io::Result<()> {
 
 fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> io::Result<()> {
     let path = expand_home(paths.first().map_or(OsStr::new("."), OsString::as_os_str));
-    let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
-    crate::enlarge_pipe(rustix::stdio::stdin(), limits::PIPE_BUFFER_BYTES);
-    let target = Target { path, into_folder, confined: true };
-    receive(&target, BufReader::with_capacity(limits::MAX_DATA_CHUNK_BYTES, input), report)
-}
-
-fn receive_project(report: &mut Report) -> io::Result<()> {
-    let input = InterruptibleStdin { interrupt_pipe: interrupt_pipe()? };
-    crate::enlarge_pipe(rustix::stdio::stdin(), limits::PIPE_BUFFER_BYTES);
-    project::receive(&project_location(), input, raw_stdout()?, report)
+    let input = BufReader::with_capacity(limits::MAX_DATA_CHUNK_BYTES, InterruptibleStdin::new()?);
+    receive(&Target { path, into_folder, confined: true }, input, report)
 }
 
 /// Returns the working directory, file index path and lease epoch that a project sync uses for the current job.
@@ -145,46 +124,29 @@ fn expand_home(path: &OsStr) -> PathBuf {
 /// A reader of standard input that fails when a termination signal arrives, so that the partial copy is removed before
 /// the process exits.
 struct InterruptibleStdin {
+    /// A pipe that becomes readable when SIGINT, SIGTERM or SIGHUP arrives.
     interrupt_pipe: io::PipeReader,
+}
+
+impl InterruptibleStdin {
+    fn new() -> io::Result<Self> {
+        let (interrupt_pipe, writer) = io::pipe()?;
+        for signal in [SIGINT, SIGTERM, SIGHUP] {
+            signal_hook::low_level::pipe::register(signal, writer.try_clone()?)?;
+        }
+        crate::enlarge_pipe(rustix::stdio::stdin(), limits::PIPE_BUFFER_BYTES);
+        Ok(Self { interrupt_pipe })
+    }
 }
 
 impl Read for InterruptibleStdin {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let stdin = rustix::stdio::stdin();
-        loop {
-            let mut ends = [PollFd::new(&stdin, PollFlags::IN), PollFd::new(&self.interrupt_pipe, PollFlags::IN)];
-            match rustix::event::poll(&mut ends, None) {
-                Err(Errno::INTR) => continue,
-                polled => polled?,
-            };
-            if !ends[1].revents().is_empty() {
-                return Err(io::Error::other("the copy was interrupted, so nothing was changed"));
-            }
-            match rustix::io::read(stdin, &mut *to) {
-                Err(Errno::INTR) => {}
-                read => return Ok(read?),
-            }
+        let mut ends = [PollFd::new(&stdin, PollFlags::IN), PollFd::new(&self.interrupt_pipe, PollFlags::IN)];
+        retry_on_intr(|| rustix::event::poll(&mut ends, None))?;
+        if !ends[1].revents().is_empty() {
+            return Err(io::Error::other("the copy was interrupted, so nothing was changed"));
         }
+        Ok(retry_on_intr(|| rustix::io::read(stdin, &mut *to))?)
     }
-}
-
-/// Returns a pipe that reaches EOF when SIGINT, SIGTERM or SIGHUP arrives.
-fn interrupt_pipe() -> io::Result<io::PipeReader> {
-    let (interrupt_pipe, stop) = io::pipe()?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let [mut interrupt, mut terminate, mut hang_up] = {
-        let _inside = runtime.enter();
-        [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?]
-    };
-    std::thread::spawn(move || {
-        runtime.block_on(async {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-                _ = hang_up.recv() => {}
-            }
-        });
-        drop(stop);
-    });
-    Ok(interrupt_pipe)
 }

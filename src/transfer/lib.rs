@@ -19,14 +19,15 @@
 //! * A file that cannot be copied is reported, and does not prevent other files from being copied.
 
 use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::escape;
 
+mod content;
 mod helper;
 mod os;
 mod parts;
@@ -39,10 +40,9 @@ mod stage;
 #[cfg(test)]
 mod tests;
 
-pub use helper::Task;
-pub use helper::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE, decode_argument, encode_argument, run};
+pub use content::copy_content;
+pub use helper::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE, Task, decode_argument, encode_argument, run};
 pub use os::enlarge_pipe;
-pub use place::copy_content;
 pub use receive::{Target, receive, receive_into};
 pub use send::{Sender, name_of};
 
@@ -96,6 +96,14 @@ impl Report {
         self.warn(path, reason);
     }
 
+    /// Reports an entry that cannot be read. If it was deleted after its directory was listed, this is only a warning.
+    fn record_unreadable(&mut self, path: &Path, error: &io::Error) {
+        match error.kind() {
+            io::ErrorKind::NotFound => self.warn(path, "was removed during the copy"),
+            _ => self.record_failure(path, error_message(error)),
+        }
+    }
+
     fn record_missing_file(&mut self, path: &Path) {
         self.failures += 1;
         (self.say)(format!("no file or folder {}", shown(path)));
@@ -142,12 +150,9 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {}", shown(path), error_message(error)))
 }
 
-fn path_error(path: &Path, message: &str) -> io::Error {
-    io::Error::other(format!("{}: {message}", shown(path)))
-}
-
-fn path_from_bytes(bytes: Vec<u8>) -> PathBuf {
-    OsString::from_vec(bytes).into()
+/// Converts a path from its protocol form, which is raw bytes.
+fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
 }
 
 /// Returns `true` if a path is relative and cannot lexically escape its base directory: it consists only of ordinary

@@ -29,15 +29,12 @@ impl<R: BufRead> PartReader<R> {
     /// Reads the next message of the copy stream, skipping kinds of message that this release does not know.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         loop {
-            match self.read_message::<CopyPart>()?.part {
-                Some(Part::Done(done)) => {
-                    // Read to EOF, so that the sender finishes before the copy does.
-                    io::copy(&mut self.from, &mut io::sink())?;
-                    return Ok(Part::Done(done));
-                }
-                Some(part) => return Ok(part),
-                None => {}
+            let Some(part) = self.read_message::<CopyPart>()?.part else { continue };
+            if matches!(part, Part::Done(_)) {
+                // Read to EOF, so that the sender finishes before the copy does.
+                io::copy(&mut self.from, &mut io::sink())?;
             }
+            return Ok(part);
         }
     }
 
@@ -45,12 +42,11 @@ impl<R: BufRead> PartReader<R> {
     pub(super) fn read_message<M: Message + Default>(&mut self) -> io::Result<M> {
         let length = self.read_length()?;
         if length > limits::MAX_STREAM_MESSAGE_BYTES {
-            return Err(io::Error::new(ErrorKind::InvalidData, "invalid copy stream: a message is too long"));
+            return Err(invalid_stream_error("a message is too long"));
         }
         self.bytes.resize(length, 0);
         self.from.read_exact(&mut self.bytes).map_err(explain_eof)?;
-        let message = M::decode(&self.bytes[..]);
-        message.map_err(|error| io::Error::new(ErrorKind::InvalidData, format!("invalid copy stream: {error}")))
+        M::decode(&self.bytes[..]).map_err(|error| invalid_stream_error(&error.to_string()))
     }
 
     fn read_length(&mut self) -> io::Result<usize> {
@@ -65,6 +61,10 @@ impl<R: BufRead> PartReader<R> {
         }
         Ok(usize::MAX)
     }
+}
+
+pub(super) fn invalid_stream_error(reason: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("invalid copy stream: {reason}"))
 }
 
 fn explain_eof(error: io::Error) -> io::Error {

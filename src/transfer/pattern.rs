@@ -9,9 +9,11 @@ use std::path::{Component, Path, PathBuf};
 /// The pattern component that matches any number of directories.
 const GLOBSTAR: &str = "**";
 
-/// Returns the sorted paths that match a pattern. The list is empty if nothing matches or `pattern` has no wildcards.
+/// Returns the sorted paths that match a pattern. If a file has exactly that path, it is the only match.
 pub(super) fn expand_glob(pattern: &Path) -> Vec<PathBuf> {
-    if !has_wildcards(pattern.as_os_str()) {
+    if pattern.symlink_metadata().is_ok() {
+        return vec![pattern.to_owned()];
+    } else if !has_wildcards(pattern.as_os_str()) {
         return Vec::new();
     }
     let mut found = vec![PathBuf::new()];
@@ -37,7 +39,7 @@ pub(super) fn matches_path_or_parent(pattern: &Path, path: &Path) -> bool {
     // The possible numbers of path components that the pattern has matched so far.
     let mut taken = BTreeSet::from([0]);
     for part in pattern {
-        let fits = |name: &&OsStr| part == *name || matches(part.as_bytes(), name.as_bytes());
+        let fits = |name: &&OsStr| part == *name || (has_wildcards(part) && matches(part.as_bytes(), name.as_bytes()));
         taken = match taken.first() {
             Some(least) if part == GLOBSTAR => (*least..=names.len()).collect(),
             _ => taken.into_iter().filter(|at| names.get(*at).is_some_and(fits)).map(|at| at + 1).collect(),
@@ -78,81 +80,58 @@ fn matching_entries(directory: &Path, pattern: &OsStr) -> Vec<PathBuf> {
 /// Returns `true` if a file name matches a pattern. `?` and `[..]` match one character, or one byte where the name is
 /// not UTF-8.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
+    let (pattern, name) = (characters(pattern), characters(name));
+    let (mut pattern, mut name) = (&pattern[..], &name[..]);
     // Only the most recent `*` ever needs backtracking.
-    let mut at = 0;
-    let mut from = 0;
     let mut backtrack = None;
 
-    while from < name.len() {
-        let taken = match pattern.get(at) {
-            Some(b'*') => {
-                backtrack = Some((at, from));
-                at += 1;
-                continue;
-            }
-            Some(_) => match_element(&pattern[at..], &name[from..]),
-            None => None,
-        };
-
-        match (taken, &mut backtrack) {
-            (Some((used, length)), _) => (at, from) = (at + used, from + length),
-            (None, Some((star, tried))) => {
-                // The star takes one more character. Resuming inside a character would match its remaining bytes.
-                *tried += first_character(&name[*tried..]).1;
-                (at, from) = (*star + 1, *tried);
-            }
-            (None, None) => return false,
+    while let [character, rest @ ..] = name {
+        if let ['*', after_star @ ..] = pattern {
+            pattern = after_star;
+            backtrack = Some((pattern, name));
+        } else if let Some(remaining) = match_element(pattern, *character) {
+            (pattern, name) = (remaining, rest);
+        } else if let Some((after_star, [_, untried @ ..])) = backtrack {
+            // The star takes one more character.
+            (pattern, name) = (after_star, untried);
+            backtrack = Some((pattern, name));
+        } else {
+            return false;
         }
     }
 
-    pattern[at..].iter().all(|byte| *byte == b'*')
+    pattern.iter().all(|element| *element == '*')
 }
 
-/// Matches one pattern element against the start of `name`. Returns the number of bytes consumed from each.
-fn match_element(pattern: &[u8], name: &[u8]) -> Option<(usize, usize)> {
-    let (character, length) = first_character(name);
-    match pattern[0] {
-        b'?' => Some((1, length)),
-        b'[' => match match_character_class(pattern, character) {
-            Some((used, is_match)) => is_match.then_some((used, length)),
-            None => (name[0] == b'[').then_some((1, 1)),
-        },
-        byte => (byte == name[0]).then_some((1, 1)),
-    }
-}
-
-/// Parses the character class at the start of `pattern`. Returns its length and whether it matches `character`, or
-/// `None` if it is not closed.
-fn match_character_class(pattern: &[u8], character: u32) -> Option<(usize, bool)> {
-    let is_negated = matches!(pattern.get(1), Some(b'!' | b'^'));
-    let begin = 1 + usize::from(is_negated);
-    let mut at = begin;
-    let mut is_match = false;
-    loop {
-        let rest = pattern.get(at..).filter(|rest| !rest.is_empty())?;
-        if rest[0] == b']' && at > begin {
-            return Some((at + 1, is_match != is_negated));
-        }
-        let (low, length) = first_character(rest);
-        at += length;
-        let mut high = low;
-        if let [b'-', next, ..] = pattern[at..]
-            && next != b']'
-        {
-            let (end, length) = first_character(&pattern[at + 1..]);
-            (high, at) = (end, at + 1 + length);
-        }
-        is_match |= (low..=high).contains(&character);
-    }
-}
-
-fn first_character(bytes: &[u8]) -> (u32, usize) {
-    let prefix = &bytes[..bytes.len().min(4)];
-    let valid = match std::str::from_utf8(prefix) {
-        Ok(text) => text,
-        Err(error) => std::str::from_utf8(&prefix[..error.valid_up_to()]).unwrap_or(""),
+/// Matches the first element of a pattern against a character. Returns the rest of the pattern if it matches.
+fn match_element(pattern: &[char], character: char) -> Option<&[char]> {
+    let (is_match, rest) = match pattern.split_first()? {
+        ('?', rest) => (true, rest),
+        ('[', rest) => match_character_class(rest, character).unwrap_or((character == '[', rest)),
+        (literal, rest) => (*literal == character, rest),
     };
-    valid.chars().next().map_or((u32::from(bytes[0]), 1), |character| (character.into(), character.len_utf8()))
+    is_match.then_some(rest)
+}
+
+/// Parses the character class that follows a `[`. Returns whether it matches `character` and the rest of the pattern,
+/// or `None` if it is not closed.
+fn match_character_class(pattern: &[char], character: char) -> Option<(bool, &[char])> {
+    let is_negated = matches!(pattern.first(), Some('!' | '^'));
+    let pattern = &pattern[usize::from(is_negated)..];
+    let end = 1 + pattern.iter().skip(1).position(|member| *member == ']')?;
+
+    let mut members = &pattern[..end];
+    let mut is_match = false;
+    while let [low, '-', high, rest @ ..] | [low @ high, rest @ ..] = members {
+        is_match |= (*low..=*high).contains(&character);
+        members = rest;
+    }
+    Some((is_match != is_negated, &pattern[end + 1..]))
+}
+
+/// Decodes a name. Each byte that is not valid UTF-8 counts as the Latin-1 character with its value.
+fn characters(name: &[u8]) -> Vec<char> {
+    name.utf8_chunks().flat_map(|it| it.valid().chars().chain(it.invalid().iter().copied().map(char::from))).collect()
 }
 
 #[cfg(test)]

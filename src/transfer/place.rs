@@ -15,17 +15,17 @@
 
 use std::collections::HashSet;
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata, OpenOptions, Permissions, ReadDir};
+use std::fs::{self, File, Metadata, ReadDir};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::files::behind_links;
-use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
+use rustix::fs::Mode;
 
-use super::send::next_data_region;
-use super::{Report, Target, error_message, limits, shown, with_path};
+use super::stage::grant_owner_access;
+use super::{Report, Target, copy_content, error_message, os, shown, with_path};
 
 /// The kind of destination that a copy's target path refers to.
 #[derive(Debug, PartialEq, Eq)]
@@ -51,6 +51,11 @@ pub(super) struct StagedEntry {
 }
 
 impl CopyDestination {
+    fn path(&self) -> &Path {
+        let (Self::Directory(path) | Self::NewDirectory(path) | Self::Path(path) | Self::Stream(path)) = self;
+        path
+    }
+
     pub(super) fn find(target: &Target) -> io::Result<Self> {
         let path = &target.path;
         let is_directory = path.as_os_str().as_bytes().ends_with(b"/");
@@ -81,20 +86,19 @@ enum PlacementStep {
 
 /// Moves staged files to their destination.
 pub(super) struct StagedFileMover<'a> {
-    /// The directory that symlinks must not lead out of.
+    /// The directory that symlinks must not lead out of, if the copy is confined.
     bounds: Option<PathBuf>,
-    confined: bool,
-    into_folder: bool,
+    target: &'a Target,
     report: &'a mut Report,
 }
 
 impl<'a> StagedFileMover<'a> {
-    pub(super) fn new(target: &Target, report: &'a mut Report) -> Self {
-        Self { bounds: None, confined: target.confined, into_folder: target.into_folder, report }
+    pub(super) fn new(target: &'a Target, report: &'a mut Report) -> Self {
+        Self { bounds: None, target, report }
     }
 
     pub(super) fn place(mut self, destination: &CopyDestination, staged: Vec<StagedEntry>) -> io::Result<()> {
-        let into_folder = self.into_folder || staged.len() > 1;
+        let into_folder = self.target.into_folder || staged.len() > 1;
         if let CopyDestination::Path(path) = destination
             && into_folder
         {
@@ -117,25 +121,16 @@ impl<'a> StagedFileMover<'a> {
             let to = match destination {
                 CopyDestination::Directory(directory) => directory.join(&name),
                 CopyDestination::NewDirectory(directory) if into_folder || !found.is_dir() => {
-                    fs::create_dir(directory)
-                        .or_else(ignore_already_exists)
-                        .map_err(|error| with_path(directory, &error))?;
-                    directory.join(&name)
+                    match fs::create_dir(directory) {
+                        Err(error) if error.kind() != ErrorKind::AlreadyExists => {
+                            return Err(with_path(directory, &error));
+                        }
+                        _ => directory.join(&name),
+                    }
                 }
-                CopyDestination::NewDirectory(path) | CopyDestination::Path(path) | CopyDestination::Stream(path) => {
-                    path.clone()
-                }
+                _ => destination.path().to_owned(),
             };
-
-            if self.confined {
-                let bounds = match destination {
-                    CopyDestination::Directory(directory) => directory,
-                    CopyDestination::NewDirectory(path)
-                    | CopyDestination::Path(path)
-                    | CopyDestination::Stream(path) => path,
-                };
-                self.bounds = fs::canonicalize(bounds).ok();
-            }
+            self.bounds = fs::canonicalize(destination.path()).ok();
 
             if name.is_empty() && found.is_dir() && to.is_dir() {
                 // Merge only the contents, and keep the destination directory's own metadata.
@@ -186,7 +181,7 @@ impl<'a> StagedFileMover<'a> {
             let real = behind_links(to)?
                 .ok_or_else(|| io::Error::other("cannot replace a link to an open file descriptor"))?;
             let real = resolve_symlinks(&real)?;
-            if !self.may_follow_link_to(&real) {
+            if self.target.confined && !self.bounds.as_ref().is_some_and(|bounds| real.starts_with(bounds)) {
                 let real = shown(&real);
                 return Err(io::Error::other(format!(
                     "is a link to {real}, outside the destination; copy to that path directly to write there"
@@ -204,11 +199,6 @@ impl<'a> StagedFileMover<'a> {
             (false, false) => Err(io::Error::other("cannot replace a special file")),
         }
     }
-
-    /// Returns `true` if the copy may follow a symlink whose fully resolved target is `path`.
-    fn may_follow_link_to(&self, path: &Path) -> bool {
-        !self.confined || self.bounds.as_ref().is_some_and(|bounds| path.starts_with(bounds))
-    }
 }
 
 /// Resolves all symlinks and `..` components in an absolute path whose last component need not exist.
@@ -223,35 +213,21 @@ fn resolve_symlinks(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-fn ignore_already_exists(error: io::Error) -> io::Result<()> {
-    if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) }
-}
-
 fn merge_directory(from: &Path, to: &Path, new_metadata: Metadata) -> io::Result<PlacementStep> {
     // Make the directory writable, since files are about to be moved out of it.
-    grant_owner_access(from, &new_metadata)?;
+    grant_owner_access(from);
     let entries = fs::read_dir(from)?;
     // An earlier copy may have made the destination read-only. It gets its final mode after the merge. If it belongs to
     // another user, each entry that cannot be moved is reported.
-    let _ = fs::symlink_metadata(to).and_then(|existing| grant_owner_access(to, &existing));
+    grant_owner_access(to);
     Ok(PlacementStep::Merge(entries, to.to_owned(), Some(new_metadata)))
-}
-
-/// Gives a directory's owner full access, so that it and its contents can be moved. Returns `true` if the permissions
-/// changed.
-fn grant_owner_access(directory: &Path, metadata: &Metadata) -> io::Result<bool> {
-    let is_closed = metadata.is_dir() && metadata.mode() & 0o700 != 0o700;
-    if is_closed {
-        fs::set_permissions(directory, Permissions::from_mode(metadata.mode() & 0o7777 | 0o700))?;
-    }
-    Ok(is_closed)
 }
 
 /// Moves the file or directory `from`, whose metadata is `new_metadata`, to `to`. The caller must have checked that
 /// anything at `to` may be replaced. If renaming fails, a file is copied instead. For a directory, this then returns
 /// the remaining step of moving its entries one by one.
 fn move_replacing(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result<Option<PlacementStep>> {
-    let was_closed = grant_owner_access(from, new_metadata)?;
+    let was_closed = new_metadata.is_dir() && grant_owner_access(from);
     match fs::rename(from, to) {
         Ok(()) => {
             if was_closed {
@@ -270,11 +246,10 @@ fn move_replacing(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result
             }
             if new_metadata.is_symlink() {
                 std::os::unix::fs::symlink(fs::read_link(from)?, to).map_err(|_| error)?;
-                set_times(to, new_metadata);
             } else {
-                crate::os::create_fifo(to, Mode::RWXU).map_err(|_| error)?;
-                copy_metadata(to, new_metadata);
+                os::create_fifo(to, Mode::RWXU).map_err(|_| error)?;
             }
+            copy_metadata(to, new_metadata);
             Ok(None)
         }
         Err(_) => overwrite_file(from, to, new_metadata).map(|()| None),
@@ -284,9 +259,7 @@ fn move_replacing(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result
 /// Copies a file's contents into the existing file at `to`, or into a new one.
 pub(super) fn overwrite_file(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result<()> {
     let is_new = fs::symlink_metadata(to).is_err();
-    let source = File::open(from)?;
-    let target = OpenOptions::new().write(true).create(true).truncate(true).open(to)?;
-    let written = copy_content(&source, &target, new_metadata.len());
+    let written = copy_content(&File::open(from)?, &File::create(to)?, new_metadata.len());
     if written.is_err() && is_new {
         let _ = fs::remove_file(to);
     }
@@ -295,35 +268,8 @@ pub(super) fn overwrite_file(from: &Path, to: &Path, new_metadata: &Metadata) ->
     Ok(())
 }
 
-/// Copies a file's contents, preserving holes.
-pub fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
-    let mut at = 0;
-    let mut bytes = vec![0; limits::MAX_DATA_CHUNK_BYTES];
-    while at < size {
-        // If the file system cannot report holes, treat everything as data.
-        let Some((begin, end)) = next_data_region(from, at).unwrap_or(Some((at, size))) else { break };
-        at = begin;
-        while at < end {
-            let wanted = usize::try_from(end - at).unwrap_or(usize::MAX).min(bytes.len());
-            let length = from.read_at(&mut bytes[..wanted], at)?;
-            if length == 0 {
-                return Err(ErrorKind::UnexpectedEof.into());
-            }
-            to.write_all_at(&bytes[..length], at)?;
-            at += length as u64;
-        }
-    }
-    to.set_len(size)
-}
-
 /// Sets a file's timestamps and permissions from `source_metadata`, ignoring errors.
 fn copy_metadata(path: &Path, source_metadata: &Metadata) {
-    set_times(path, source_metadata);
-    let _ = fs::set_permissions(path, Permissions::from_mode(source_metadata.mode() & 0o1777));
-}
-
-fn set_times(path: &Path, source_metadata: &Metadata) {
-    let time = Timespec { tv_sec: source_metadata.mtime(), tv_nsec: source_metadata.mtime_nsec() };
-    let times = Timestamps { last_access: time, last_modification: time };
-    let _ = rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW);
+    let mode = Some(source_metadata.mode()).filter(|_| !source_metadata.is_symlink());
+    os::set_metadata(path, None, Some((source_metadata.mtime(), source_metadata.mtime_nsec())), mode);
 }

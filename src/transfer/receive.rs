@@ -9,20 +9,21 @@
 //!   contains. Each name is a single component, and paths only pass through directories that this copy created.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::{self, BufRead, ErrorKind, Write};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufRead, ErrorKind, Read as _, Write};
 use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use remuda_daemon::atomic_file::folder_of;
 use remuda_wire::agent::v1::copy_part::Part;
 use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, FileKind};
-use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps};
+use rustix::fs::Mode;
 
-use super::parts::PartReader;
+use super::parts::{PartReader, invalid_stream_error};
 use super::place::{CopyDestination, StagedEntry, StagedFileMover};
 use super::stage::StagingDirectory;
-use super::{Report, error_message, is_plain_name, path_error, path_from_bytes, with_path};
+use super::{Report, as_path, error_message, is_plain_name, with_path};
 
 /// The destination of a copy.
 #[derive(Debug, Clone)]
@@ -52,7 +53,7 @@ pub fn receive(target: &Target, from: impl BufRead, report: &mut Report) -> io::
             return receive_stream(&mut parts, opened.map_err(|error| with_path(path, &error))?, path, report);
         }
         CopyDestination::Directory(path) => (path.as_path(), true),
-        CopyDestination::Path(path) | CopyDestination::NewDirectory(path) => (parent(path), path.exists()),
+        CopyDestination::Path(path) | CopyDestination::NewDirectory(path) => (folder_of(path), path.exists()),
     };
     let stage = StagingDirectory::create(directory, target_exists).map_err(|error| with_path(directory, &error))?;
     let mut incoming =
@@ -78,38 +79,27 @@ fn receive_stream(
     report: &mut Report,
 ) -> io::Result<()> {
     let mut written = 0;
-    let zeros = [0; 64 << 10];
     let mut has_begun = false;
-    let fill = |to: &mut dyn Write, written: &mut u64, until: u64| -> io::Result<()> {
-        while *written < until {
-            let length = usize::try_from(until - *written).unwrap_or(usize::MAX).min(zeros.len());
-            to.write_all(&zeros[..length])?;
-            *written += length as u64;
-        }
-        Ok(())
+    let fill = |to: &mut dyn Write, written: u64, until: u64| {
+        let mut zeros = io::BufReader::with_capacity(64 << 10, io::repeat(0).take(until.saturating_sub(written)));
+        io::copy(&mut zeros, to)
     };
+    let refuse = |reason| Err(with_path(path, &io::Error::other(reason)));
 
     loop {
         match parts.next()? {
-            Part::Begin(_) if has_begun => return Err(path_error(path, "can only receive a single file")),
+            Part::Begin(_) if has_begun => return refuse("can only receive a single file"),
             Part::Begin(file) if file.kind() == FileKind::File => has_begun = true,
-            Part::Begin(_) => {
-                return Err(path_error(path, "cannot write a directory to a stream; run `tar` on the worker instead"));
-            }
+            Part::Begin(_) => return refuse("cannot write a directory to a stream; run `tar` on the worker instead"),
             Part::Data(CopiedData { offset, data }) => {
-                fill(&mut to, &mut written, offset)?;
+                written += fill(&mut to, written, offset)? + data.len() as u64;
                 to.write_all(&data)?;
-                written += data.len() as u64;
             }
             Part::End(CopiedEnd { cut: true, .. }) => report.record_failure(path, "received only part of the file"),
-            Part::End(CopiedEnd { size, .. }) => fill(&mut to, &mut written, size)?,
+            Part::End(CopiedEnd { size, .. }) => written += fill(&mut to, written, size)?,
             Part::Done(_) => return to.flush(),
         }
     }
-}
-
-fn parent(path: &Path) -> &Path {
-    path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// The state of a copy that is being unpacked into its staging directory.
@@ -193,10 +183,10 @@ impl IncomingCopy<'_> {
         match file.kind() {
             FileKind::File => OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(Some),
             FileKind::Folder => fs::DirBuilder::new().mode(0o700).create(path).map(|()| None),
-            FileKind::Link => std::os::unix::fs::symlink(path_from_bytes(file.target.clone()), path).map(|()| None),
+            FileKind::Link => std::os::unix::fs::symlink(as_path(&file.target), path).map(|()| None),
             FileKind::Pipe => crate::os::create_fifo(path, Mode::RUSR | Mode::WUSR).map(|()| None),
             FileKind::Same => {
-                let first = self.hard_link_source(&path_from_bytes(file.target.clone()))?;
+                let first = self.hard_link_source(as_path(&file.target))?;
                 // Fall back to copying, since not all file systems support hard links.
                 fs::hard_link(&first, path).or_else(|_| fs::copy(&first, path).map(drop)).map(|()| None)
             }
@@ -217,11 +207,10 @@ impl IncomingCopy<'_> {
             }
             found.push(name);
         }
-        if fs::symlink_metadata(&found)?.is_file() {
-            Ok(found)
-        } else {
-            Err(invalid_stream_error("a hard link does not point to a regular file"))
+        if !fs::symlink_metadata(&found)?.is_file() {
+            return Err(invalid_stream_error("a hard link does not point to a regular file"));
         }
+        Ok(found)
     }
 
     fn end_entry(&mut self, end: &CopiedEnd) -> io::Result<()> {
@@ -234,31 +223,15 @@ impl IncomingCopy<'_> {
             if let Some(content) = &content {
                 content.set_len(end.size).map_err(|error| self.entry_error(&error))?;
             }
-            self.apply_metadata(&file, content.as_ref());
+            // A hard link shares the metadata of the file that was received first.
+            if file.kind() != FileKind::Same {
+                let modified = file.modified.map(|time| (time.seconds, time.nanos.into()));
+                let mode = Some(file.mode).filter(|_| file.kind() != FileKind::Link);
+                crate::os::set_metadata(&self.current_path, content.as_ref(), modified, mode);
+            }
         }
         self.current_path.pop();
         Ok(())
-    }
-
-    /// Sets an entry's timestamps and permissions, where the file system supports them.
-    fn apply_metadata(&self, file: &CopiedFile, content: Option<&File>) {
-        if file.kind() == FileKind::Same {
-            return;
-        }
-        if let Some(modified) = &file.modified {
-            let time = Timespec { tv_sec: modified.seconds, tv_nsec: modified.nanos.into() };
-            let times = Timestamps { last_access: time, last_modification: time };
-            let _ = match content {
-                Some(content) => rustix::fs::futimens(content, &times),
-                None => rustix::fs::utimensat(CWD, &self.current_path, &times, AtFlags::SYMLINK_NOFOLLOW),
-            };
-        }
-        let mode = Permissions::from_mode(file.mode & 0o1777);
-        let _ = match (content, file.kind()) {
-            (Some(content), _) => content.set_permissions(mode),
-            (None, FileKind::Link) => Ok(()),
-            (None, _) => fs::set_permissions(&self.current_path, mode),
-        };
     }
 
     fn entry_error(&self, error: &io::Error) -> io::Error {
@@ -273,8 +246,4 @@ impl IncomingCopy<'_> {
         let outermost = self.staged.last().map_or(OsStr::new(""), |staged| &staged.name);
         Path::new(outermost).join(names.as_path())
     }
-}
-
-fn invalid_stream_error(reason: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("invalid copy stream: {reason}"))
 }

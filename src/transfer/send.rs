@@ -5,18 +5,17 @@
 
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata, OpenOptions, ReadDir};
+use std::fs::{self, File, Metadata, ReadDir};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use remuda_wire::agent::v1::copy_part::Part;
 use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, CopyDone, FileKind};
-use rustix::fs::{OFlags, SeekFrom};
-use rustix::io::Errno;
+use rustix::fs::OFlags;
 
-use super::{Report, error_message, limits, parts, stage};
+use super::{Report, content, error_message, limits, parts, stage};
 
 /// Returns the name that a copy of `path` gets in the destination directory. The name is empty if only the contents
 /// should be copied, as for `dir/.`.
@@ -36,15 +35,7 @@ pub struct Sender<'a, W> {
     buffer: Vec<u8>,
     report: &'a mut Report,
     /// The hard-linked files sent so far, mapping device and inode to the path in the copy.
-    sent: HashMap<(u64, u64), Vec<u8>>,
-}
-
-/// A directory that is being walked.
-struct OpenDirectory {
-    path: PathBuf,
-    entries: ReadDir,
-    /// The length in bytes of the parent directory's path relative to the root of the copy.
-    parent_length: usize,
+    sent: HashMap<(u64, u64), PathBuf>,
 }
 
 impl<'a, W: Write> Sender<'a, W> {
@@ -62,20 +53,18 @@ impl<'a, W: Write> Sender<'a, W> {
         let name = name_of(path);
         self.sent.clear();
         match fs::metadata(path) {
-            Ok(found) if found.is_dir() => self.send_directory(path, name, &found),
-            Ok(found) if found.is_file() => self.send_file(path, name, false),
+            Ok(found) if found.is_dir() => self.send_directory(path, name, &found)?,
+            Ok(found) if found.is_file() => self.send_file(path, name, false)?,
             // Pipes and terminals are read as a stream.
             Ok(found) if !found.file_type().is_socket() => match File::open(path) {
-                Ok(file) => self.stream(path, name, file),
-                Err(error) => self.record_failure(path, &error_message(&error)),
+                Ok(file) => self.stream(path, name, file)?,
+                Err(error) => self.report.record_failure(path, error_message(&error)),
             },
-            Ok(_) => self.record_failure(path, "is a socket"),
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                self.report.record_missing_file(path);
-                Ok(())
-            }
-            Err(error) => self.record_failure(path, &error_message(&error)),
+            Ok(_) => self.report.record_failure(path, "is a socket"),
+            Err(error) if error.kind() == ErrorKind::NotFound => self.report.record_missing_file(path),
+            Err(error) => self.report.record_failure(path, error_message(&error)),
         }
+        Ok(())
     }
 
     /// Sends everything read from `from` as a regular file called `name`. `path` identifies the source in error
@@ -140,115 +129,72 @@ impl<'a, W: Write> Sender<'a, W> {
         }
     }
 
-    fn record_failure(&mut self, path: &Path, reason: &str) -> io::Result<()> {
-        self.report.record_failure(path, reason);
-        Ok(())
-    }
+    fn send_directory(&mut self, root: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
+        let mut open = Vec::from_iter(self.enter_directory(root, name, found)?);
 
-    fn send_directory(&mut self, path: &Path, name: OsString, found: &Metadata) -> io::Result<()> {
-        // The current path in the copy, which later hard links refer to.
-        let mut copy_path = Vec::new();
-        let mut open: Vec<OpenDirectory> = self.enter_directory(path.to_owned(), name, found, 0)?.into_iter().collect();
-
-        while let Some(directory) = open.last_mut() {
-            let entry = match directory.entries.next() {
-                Some(Ok(entry)) => entry,
-                Some(Err(error)) => {
-                    self.report.record_failure(&directory.path, error_message(&error));
-                    continue;
-                }
-                None => {
-                    copy_path.truncate(directory.parent_length);
-                    open.pop();
-                    self.end_entry(0)?;
-                    continue;
-                }
-            };
-
-            let path = entry.path();
-            let name = entry.file_name();
-            if stage::is_staging_name(&name) {
+        while let Some((directory, entries)) = open.last_mut() {
+            match entries.next() {
                 // Skip the staging directory of another copy that is in progress.
-                continue;
-            }
-
-            let parent_length = copy_path.len();
-            copy_path.extend_from_slice(if parent_length == 0 { b"" } else { b"/" });
-            copy_path.extend_from_slice(name.as_bytes());
-            match fs::symlink_metadata(&path) {
-                Ok(found) if found.is_dir() => {
-                    if let Some(entered) = self.enter_directory(path, name, &found, parent_length)? {
-                        open.push(entered);
-                        continue;
+                Some(Ok(entry)) if stage::is_staging_name(&entry.file_name()) => {}
+                Some(Ok(entry)) => {
+                    let (path, name) = (entry.path(), entry.file_name());
+                    match fs::symlink_metadata(&path) {
+                        Ok(found) if found.is_dir() => open.extend(self.enter_directory(&path, name, &found)?),
+                        Ok(found) => self.send_entry(&path, name, &found, path.strip_prefix(root).unwrap_or(&path))?,
+                        Err(error) => self.report.record_unreadable(&path, &error),
                     }
                 }
-                Ok(found) => self.send_entry(&path, name, &found, &copy_path)?,
-                Err(error) => self.report_unreadable(&path, &error),
+                Some(Err(error)) => self.report.record_failure(directory, error_message(&error)),
+                None => {
+                    open.pop();
+                    self.end_entry(0)?;
+                }
             }
-            copy_path.truncate(parent_length);
         }
         Ok(())
     }
 
+    /// Announces a directory, and returns its path and entries. Returns `None` if it cannot be read.
     fn enter_directory(
         &mut self,
-        path: PathBuf,
+        path: &Path,
         name: OsString,
-        metadata: &Metadata,
-        parent_length: usize,
-    ) -> io::Result<Option<OpenDirectory>> {
-        match fs::read_dir(&path) {
-            Ok(entries) => {
-                self.begin_entry(name, FileKind::Folder, metadata, Vec::new())?;
-                Ok(Some(OpenDirectory { path, entries, parent_length }))
-            }
-            Err(error) => {
-                self.report_unreadable(&path, &error);
-                Ok(None)
-            }
-        }
-    }
-
-    /// Reports an unreadable entry. If it was deleted after its directory was listed, this is only a warning.
-    fn report_unreadable(&mut self, path: &Path, error: &io::Error) {
-        match error.kind() {
-            ErrorKind::NotFound => self.report.warn(path, "was removed during the copy"),
-            _ => self.report.record_failure(path, error_message(error)),
-        }
+        found: &Metadata,
+    ) -> io::Result<Option<(PathBuf, ReadDir)>> {
+        let entries = fs::read_dir(path).inspect_err(|error| self.report.record_unreadable(path, error));
+        let Ok(entries) = entries else { return Ok(None) };
+        self.begin_entry(name, FileKind::Folder, found, Vec::new())?;
+        Ok(Some((path.to_owned(), entries)))
     }
 
     /// Sends a file, symlink or named pipe that was found in a directory. Sockets and devices are skipped with a
     /// warning. `copy_path` is the entry's path within the copy, by which later hard links refer to it.
-    fn send_entry(&mut self, path: &Path, name: OsString, metadata: &Metadata, copy_path: &[u8]) -> io::Result<()> {
+    fn send_entry(&mut self, path: &Path, name: OsString, metadata: &Metadata, copy_path: &Path) -> io::Result<()> {
         let kind = metadata.file_type();
+        let inode = (metadata.dev(), metadata.ino());
         if kind.is_symlink() {
             match fs::read_link(path) {
-                Ok(target) => {
-                    self.begin_entry(name, FileKind::Link, metadata, target.into_os_string().into_vec())?;
-                    return self.end_entry(0);
-                }
-                Err(error) => self.report_unreadable(path, &error),
+                Ok(target) => self.send_empty(name, FileKind::Link, metadata, target)?,
+                Err(error) => self.report.record_unreadable(path, &error),
             }
         } else if kind.is_fifo() {
-            self.begin_entry(name, FileKind::Pipe, metadata, Vec::new())?;
-            return self.end_entry(0);
+            self.send_empty(name, FileKind::Pipe, metadata, PathBuf::new())?;
         } else if !kind.is_file() {
-            self.report.warn(
-                path,
-                if kind.is_socket() { "skipped because it is a socket" } else { "skipped because it is a device" },
-            );
-        } else if metadata.nlink() > 1 {
-            let file = (metadata.dev(), metadata.ino());
-            if let Some(first) = self.sent.get(&file).cloned() {
-                self.begin_entry(name, FileKind::Same, metadata, first)?;
-                return self.end_entry(0);
-            }
-            self.send_file(path, name, true)?;
-            self.sent.insert(file, copy_path.to_vec());
+            let kind = if kind.is_socket() { "socket" } else { "device" };
+            self.report.warn(path, format_args!("skipped because it is a {kind}"));
+        } else if let Some(first) = self.sent.get(&inode).filter(|_| metadata.nlink() > 1).cloned() {
+            self.send_empty(name, FileKind::Same, metadata, first)?;
         } else {
-            return self.send_file(path, name, true);
+            self.send_file(path, name, true)?;
+            self.sent.extend((metadata.nlink() > 1).then(|| (inode, copy_path.to_owned())));
         }
         Ok(())
+    }
+
+    /// Sends an entry that has no contents. `target` is where a link points.
+    fn send_empty(&mut self, name: OsString, kind: FileKind, metadata: &Metadata, target: PathBuf) -> io::Result<()> {
+        self.begin_entry(name, kind, metadata, target.into_os_string().into_vec())?;
+        self.end_entry(0)
     }
 
     fn begin_entry(&mut self, name: OsString, kind: FileKind, metadata: &Metadata, target: Vec<u8>) -> io::Result<()> {
@@ -265,31 +211,29 @@ impl<'a, W: Write> Sender<'a, W> {
 
     /// Sends a regular file. Set `is_directory_entry` if it was found in a directory rather than named by the user.
     fn send_file(&mut self, path: &Path, name: OsString, is_directory_entry: bool) -> io::Result<()> {
-        // Open without blocking, in case the file has been replaced by a pipe.
-        let flags = if is_directory_entry { OFlags::NOFOLLOW | OFlags::NONBLOCK } else { OFlags::NONBLOCK };
-        let opened = OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(path);
-        let (file, found) = match opened.and_then(|file| file.metadata().map(|found| (file, found))) {
-            Ok(opened) if opened.1.is_file() => opened,
-            Ok(_) => return self.record_failure(path, "is no longer a regular file"),
-            Err(error) if is_directory_entry => {
-                self.report_unreadable(path, &error);
-                return Ok(());
-            }
-            Err(error) => return self.record_failure(path, &error_message(&error)),
-        };
+        let opened = content::open(path, if is_directory_entry { OFlags::NOFOLLOW } else { OFlags::empty() });
+        match opened.and_then(|file| Ok((file.metadata()?, file))) {
+            Ok((found, file)) if found.is_file() => self.send_open_file(path, name, file, &found)?,
+            Ok(_) => self.report.record_failure(path, "is no longer a regular file"),
+            Err(error) if is_directory_entry => self.report.record_unreadable(path, &error),
+            Err(error) => self.report.record_failure(path, error_message(&error)),
+        }
+        Ok(())
+    }
 
-        self.begin_entry(name, FileKind::File, &found, Vec::new())?;
-        if is_kernel_generated(&file, &found) {
+    fn send_open_file(&mut self, path: &Path, name: OsString, file: File, found: &Metadata) -> io::Result<()> {
+        self.begin_entry(name, FileKind::File, found, Vec::new())?;
+        if is_kernel_generated(&file, found) {
             return self.send_until_eof(path, file);
         }
 
-        match self.send_content(&file, &found)? {
+        // Only look for holes if there must be some, since each lookup costs a system call.
+        let has_holes = found.blocks() * 512 < found.len();
+        let send_chunk = |offset, data| self.add(Part::Data(CopiedData { offset, data }));
+        match content::read_chunks(&file, found.len(), has_holes, send_chunk)? {
             Ok(size) => {
-                let now = file.metadata().ok();
-                let is_same = |now: &Metadata| {
-                    (now.len(), now.mtime(), now.mtime_nsec()) == (found.len(), found.mtime(), found.mtime_nsec())
-                };
-                if size != found.len() || !now.is_some_and(|now| is_same(&now)) {
+                let version = |metadata: &Metadata| (metadata.len(), metadata.modified().ok());
+                if size != found.len() || !file.metadata().is_ok_and(|now| version(&now) == version(found)) {
                     self.report.warn(path, "changed while it was copied");
                 }
                 self.end_entry(size)
@@ -300,43 +244,6 @@ impl<'a, W: Write> Sender<'a, W> {
             }
         }
     }
-
-    /// Sends a file's contents, skipping holes, and returns its size. The inner error is from reading the file, and the
-    /// outer one from the stream.
-    fn send_content(&mut self, file: &File, metadata: &Metadata) -> io::Result<io::Result<u64>> {
-        let size = metadata.len();
-        let mut at = 0;
-        // Only look for holes if there must be some, since each lookup costs a system call.
-        let mut has_holes = metadata.blocks() * 512 < size;
-
-        while at < size {
-            let mut until = size;
-            if has_holes {
-                match next_data_region(file, at) {
-                    Ok(Some(piece)) => (at, until) = (piece.0, piece.1.min(size)),
-                    Ok(None) => return Ok(Ok(size)),
-                    // The file system cannot report holes.
-                    Err(_) => has_holes = false,
-                }
-            }
-
-            while at < until {
-                let wanted = usize::try_from(until - at).unwrap_or(usize::MAX).min(limits::MAX_DATA_CHUNK_BYTES);
-                let mut data = vec![0; wanted];
-                match rustix::io::pread(file, &mut data[..], at) {
-                    Ok(0) => return Ok(Ok(at)),
-                    Ok(length) => {
-                        data.truncate(length);
-                        self.add(Part::Data(CopiedData { offset: at, data }))?;
-                        at += length as u64;
-                    }
-                    Err(Errno::INTR) => {}
-                    Err(error) => return Ok(Err(error.into())),
-                }
-            }
-        }
-        Ok(Ok(size))
-    }
 }
 
 /// Returns `true` if the kernel generates a file's contents on read, as in `/proc` and `/sys`. Such a file reports a
@@ -344,13 +251,4 @@ impl<'a, W: Write> Sender<'a, W> {
 fn is_kernel_generated(file: &File, metadata: &Metadata) -> bool {
     let has_no_blocks = || rustix::fs::fstatvfs(file).is_ok_and(|disk| disk.f_blocks == 0);
     metadata.blocks() == 0 && metadata.len() <= limits::MAX_MEMORY_PAGE_BYTES && has_no_blocks()
-}
-
-/// Returns the start and end of the next data region in a file, or `None` if only a hole remains.
-pub(super) fn next_data_region(file: &File, from: u64) -> Result<Option<(u64, u64)>, Errno> {
-    match rustix::fs::seek(file, SeekFrom::Data(from)) {
-        Ok(begin) => Ok(Some((begin, rustix::fs::seek(file, SeekFrom::Hole(begin))?))),
-        Err(Errno::NXIO) => Ok(None),
-        Err(error) => Err(error),
-    }
 }

@@ -9,7 +9,7 @@ use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// The name prefix of a staging directory, which is followed by 32 hexadecimal digits.
@@ -36,35 +36,42 @@ impl StagingDirectory {
             let path = directory.join(&name);
             DirBuilder::new().mode(0o700).create(&path).map(|()| Self(path))
         };
-        match make(directory) {
-            Err(error)
-                if target_exists
-                    && matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>
-            {
-                make(&std::env::temp_dir()).map_err(|_| error)
-            }
-            made => made,
-        }
+        make(directory).or_else(|error| {
+            let is_denied = matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem);
+            if target_exists && is_denied { make(&std::env::temp_dir()).map_err(|_| error) } else { Err(error) }
+        })
     }
 }
 
 impl Drop for StagingDirectory {
     fn drop(&mut self) {
-        if fs::remove_dir_all(&self.0).is_err() {
-            make_removable(&self.0);
-            let _ = fs::remove_dir_all(&self.0);
-        }
+        let _ = remove_recursively(&self.0);
     }
 }
 
-/// Makes every directory in a tree accessible to its owner, so that the tree can be removed.
-pub(super) fn make_removable(directory: &Path) {
-    let mut pending = vec![directory.to_owned()];
-    while let Some(directory) = pending.pop() {
-        let _ = fs::set_permissions(&directory, Permissions::from_mode(0o700));
-        let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
-        pending.extend(
-            entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()),
-        );
+/// Gives a directory's owner full access to it, and does nothing for other files. Returns `true` if the permissions
+/// changed. If that fails, the operation that needed the access reports the error.
+pub(super) fn grant_owner_access(directory: &Path) -> bool {
+    let closed = fs::symlink_metadata(directory).ok().filter(|found| found.is_dir() && found.mode() & 0o700 != 0o700);
+    let opened = closed.map(|found| Permissions::from_mode(found.mode() & 0o7777 | 0o700));
+    opened.is_some_and(|opened| fs::set_permissions(directory, opened).is_ok())
+}
+
+/// Removes the file or directory tree at a path, if there is one, even if it has read-only directories.
+pub(super) fn remove_recursively(path: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path).or_else(|_| {
+            let mut pending = vec![path.to_owned()];
+            while let Some(directory) = pending.pop() {
+                grant_owner_access(&directory);
+                let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
+                let subdirectories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+                pending.extend(subdirectories.map(|entry| entry.path()));
+            }
+            fs::remove_dir_all(path)
+        }),
+        Ok(_) => fs::remove_file(path),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
     }
 }

@@ -1,6 +1,7 @@
 //! Tests that a copy reproduces the source at the destination and changes nothing else.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStringExt as _;

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use super::ProjectLocation;
-use super::files::{self, as_path, is_in_git_directory};
+use super::files::{self, is_in_git_directory};
 use super::index::{ContentHash, FileHashEntry, FileHashIndex, SigningKey, changed_at};
-use crate::pattern;
+use crate::{as_path, pattern};
 
 /// The files that a job was given, and the time at which it started.
 pub(super) struct Baseline<'a> {
@@ -52,12 +52,15 @@ impl<'a> Baseline<'a> {
         self.project_files.get(path.as_os_str().as_bytes()).map(|entry| entry.hash)
     }
 
+    /// Returns `true` if the file or symlink at `source` has the contents that the client sent for `path`.
+    pub(super) fn is_as_sent(&self, path: &Path, source: &Path, metadata: &Metadata) -> bool {
+        self.sent_hash(path).is_some_and(|sent| files::hash_file(source, metadata).is_ok_and(|hash| hash == sent))
+    }
+
     /// Returns `true` if a path is a symlink that the client sent, and still has the same target.
     pub(super) fn is_sent_link(&self, path: &Path) -> bool {
-        let Some(sent) = self.sent_hash(path) else { return false };
         let link = self.top.join(path);
-        link.symlink_metadata()
-            .is_ok_and(|found| found.is_symlink() && files::hash_file(&link, &found).is_ok_and(|hash| hash == sent))
+        link.symlink_metadata().is_ok_and(|found| found.is_symlink() && self.is_as_sent(path, &link, &found))
     }
 
     /// Returns the time of a file's last change, or `None` if the job wrote it. `source` has the file's contents.

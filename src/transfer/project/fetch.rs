@@ -16,13 +16,13 @@ use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
-use super::files::{self, ProjectTree, as_path, parent_of};
+use super::files::{self, ProjectTree, parent_of};
 use super::index::{ContentHash, finalize_content_hash};
 use super::merge::{Destination, Merger};
 use super::protocol_error;
 use super::stream::SyncStreamReader;
 use crate::stage::StagingDirectory;
-use crate::{Report, error_message, pattern, shown, with_path};
+use crate::{Report, as_path, error_message, pattern, shown, with_path};
 
 /// The files to fetch from a worker after a job, and the local directory to put them in.
 #[derive(Debug, Clone)]

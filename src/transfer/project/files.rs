@@ -2,11 +2,9 @@
 //! this.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::OsStr;
-use std::fs::{self, File, Metadata, OpenOptions, Permissions};
+use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -19,15 +17,10 @@ use super::index::{ContentHash, finalize_content_hash};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{PATH_MAX, protocol_error};
 use crate::os::file_type;
-use crate::{is_below, limits, stage, with_path};
+use crate::{as_path, content, is_below, limits, with_path};
 
 /// The bits of a mode that hold the file type, `S_IFMT`.
 const FILE_TYPE_MASK: u32 = 0o170_000;
-
-/// Converts a path from its protocol form, which is raw bytes.
-pub(super) fn as_path(bytes: &[u8]) -> &Path {
-    Path::new(OsStr::from_bytes(bytes))
-}
 
 /// Returns a path's parent directory, or `None` for a top-level entry.
 pub(super) fn parent_of(path: &[u8]) -> Option<&[u8]> {
@@ -165,29 +158,11 @@ fn read(
         return Ok(Ok(()));
     }
 
-    // Open without blocking, in case the file has been replaced by a pipe.
-    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
-    let mut file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
-        Ok(file) => file,
-        Err(error) => return Ok(Err(error)),
-    };
-
     // Stop at the original length, so that an ever-growing log still ends.
-    let mut left = metadata.len();
-    while left > 0 {
-        let mut data = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(limits::MAX_DATA_CHUNK_BYTES)];
-        match file.read(&mut data) {
-            Ok(0) => break,
-            Ok(length) => {
-                left -= length as u64;
-                data.truncate(length);
-                on_chunk(data)?;
-            }
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Ok(Err(error)),
-        }
+    match content::open(path, OFlags::NOFOLLOW) {
+        Ok(file) => Ok(content::read_chunks(&file, metadata.len(), false, |_, data| on_chunk(data))?.map(drop)),
+        Err(error) => Ok(Err(error)),
     }
-    Ok(Ok(()))
 }
 
 /// Returns the hash of a file's contents.
@@ -250,28 +225,4 @@ pub(super) fn restore_owner(path: &Path, metadata: &Metadata) -> bool {
     let (user, group) = *OWNER;
     (metadata.uid(), metadata.gid()) != (user, group)
         && std::os::unix::fs::lchown(path, Some(user), Some(group)).is_ok()
-}
-
-/// Gives a directory's owner full access to it.
-pub(super) fn grant_owner_access(directory: &Path) {
-    if let Ok(found) = fs::symlink_metadata(directory)
-        && found.is_dir()
-        && found.mode() & 0o700 != 0o700
-    {
-        // If this fails, the operation that needed the access reports the error.
-        let _ = fs::set_permissions(directory, Permissions::from_mode(found.mode() & 0o7777 | 0o700));
-    }
-}
-
-/// Removes the file or directory tree at a path, if there is one.
-pub(super) fn remove_recursively(path: &Path) -> io::Result<()> {
-    match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path).or_else(|_| {
-            stage::make_removable(path);
-            fs::remove_dir_all(path)
-        }),
-        Ok(_) => fs::remove_file(path),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-    }
 }

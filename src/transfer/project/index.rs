@@ -149,17 +149,13 @@ impl FileHashEntry {
         Self { hash, stamp: Some(FileStatSnapshot::of(metadata)).filter(|stamp| stamp.detects_changes_after(at)) }
     }
 
-    /// Returns the cached hash entry `known` if the file's `metadata` still matches it, and otherwise hashes the file
-    /// at `path`. `metadata` must have been read after the time `at`.
-    pub(super) fn cached_or_hashed(
-        known: Option<&Self>,
-        path: &Path,
-        metadata: &Metadata,
-        at: SystemTime,
-    ) -> io::Result<Self> {
-        match known {
-            Some(known) if known.stamp == Some(FileStatSnapshot::of(metadata)) => Ok(*known),
-            _ => Ok(Self::new(files::hash_file(path, metadata)?, metadata, at)),
-        }
+    /// Hashes the file at `path`, whose `metadata` must have been read after the time `at`.
+    pub(super) fn read(path: &Path, metadata: &Metadata, at: SystemTime) -> io::Result<Self> {
+        Ok(Self::new(files::hash_file(path, metadata)?, metadata, at))
+    }
+
+    /// Returns `true` if nothing has changed the file since this entry was made.
+    pub(super) fn matches(&self, metadata: &Metadata) -> bool {
+        self.stamp == Some(FileStatSnapshot::of(metadata))
     }
 }

@@ -15,11 +15,11 @@ use std::time::SystemTime;
 use remuda_wire::agent::v1::ProjectFile;
 
 use super::fetch::Wanted;
-use super::files::{self, ProjectTree, as_path, parent_of};
+use super::files::{self, ProjectTree, parent_of};
 use super::index::{ContentHash, FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, changed_at};
 use super::order::UNRANKED;
 use super::result_times::ResultTimes;
-use crate::{Report, shown};
+use crate::{Report, as_path, shown};
 
 /// How a local directory is related to the job whose results it receives.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -141,8 +141,7 @@ impl<'a> Merger<'a> {
         let local = tree.metadata(&path)?;
         let local_mode = local.as_ref().and_then(files::portable_file_mode);
         // A project file with the contents of an earlier result is the user's work once anything else has written it.
-        let is_current =
-            |entry: &&FileHashEntry| file.hash.is_empty() || entry.stamp == local.as_ref().map(FileStatSnapshot::of);
+        let is_current = |entry: &&FileHashEntry| file.hash.is_empty() || local.iter().any(|it| entry.matches(it));
         let versions = Versions {
             job: hash,
             sent: file.hash[..].try_into().ok(),

@@ -18,13 +18,13 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOutcome, ProjectSummary};
 use rustix::fs::{FileType, FlockOperation};
 
-use super::files::{self, ProjectTree, as_path, is_in_git_directory, parent_of};
+use super::files::{self, ProjectTree, is_in_git_directory, parent_of};
 use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, finalize_content_hash};
 use super::order::{TIME_STEP, UNRANKED, advance_times};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{FILES_MAX, ProjectLocation, groups, protocol_error, repository, shorten_path_list, sweep};
-use crate::stage::StagingDirectory;
-use crate::{Report, is_below, with_path};
+use crate::stage::{self, StagingDirectory};
+use crate::{Report, as_path, is_below, with_path};
 
 /// Receives a project's files from the client, and makes the job's working directory match them.
 pub(crate) fn receive(
@@ -173,7 +173,8 @@ impl IncomingProject {
             found = self.tree.metadata(path).ok()??;
         }
         let mode = files::portable_file_mode(&found)?;
-        Some((mode, FileHashEntry::cached_or_hashed(Some(sent), &self.tree.path(path), &found, self.time).ok()?))
+        let read = || FileHashEntry::read(&self.tree.path(path), &found, self.time).ok();
+        Some((mode, Some(*sent).filter(|sent| sent.matches(&found)).or_else(read)?))
     }
 
     /// Runs `work` on a path. If permission is denied, makes the path's parent directories accessible and retries,
@@ -185,12 +186,11 @@ impl IncomingProject {
     ) -> io::Result<T> {
         match work(&mut self.tree) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                let directories: Vec<_> =
-                    std::iter::successors(parent_of(path), |directory| parent_of(directory)).collect();
-                files::grant_owner_access(&self.tree.path(b""));
-                for directory in directories.into_iter().rev() {
-                    if self.tree.metadata(directory).is_ok_and(|found| found.is_some()) {
-                        files::grant_owner_access(&self.tree.path(directory));
+                // Start at the root, because a directory can only be reached through its parents.
+                let ends = (0..path.len()).filter(|end| *end == 0 || path[*end] == b'/');
+                for directory in ends.map(|end| &path[..end]) {
+                    if directory.is_empty() || self.tree.metadata(directory).is_ok_and(|found| found.is_some()) {
+                        stage::grant_owner_access(&self.tree.path(directory));
                     }
                 }
                 work(&mut self.tree)
@@ -296,7 +296,7 @@ impl IncomingProject {
     fn create_replacing<T>(&mut self, path: &[u8], make: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
         self.with_permission_retry(path, |tree| {
             if let Some(directory) = parent_of(path) {
-                tree.create_directory(directory, &files::remove_recursively)?;
+                tree.create_directory(directory, &stage::remove_recursively)?;
             }
             let place = tree.path(path);
             let made = match make(&place) {
@@ -305,7 +305,7 @@ impl IncomingProject {
                         tree.forget_directories();
                     }
                     // Never overwrite a file in place, because it may be running or be hard-linked into a cache.
-                    files::remove_recursively(&place).and_then(|()| make(&place))
+                    stage::remove_recursively(&place).and_then(|()| make(&place))
                 }
                 made => made,
             };
@@ -328,7 +328,7 @@ impl IncomingProject {
             if kind == FileType::Symlink {
                 self.create_replacing(path, |place| std::os::unix::fs::symlink(as_path(&target), place))?;
             } else {
-                self.with_permission_retry(path, |tree| tree.create_directory(path, &files::remove_recursively))?;
+                self.with_permission_retry(path, |tree| tree.create_directory(path, &stage::remove_recursively))?;
             }
             (finalize_content_hash(blake3::Hasher::new().update(&target)), self.tree.metadata(path)?)
         };

@@ -9,9 +9,9 @@ use std::process::{Command, Stdio};
 
 use remuda_daemon::escape;
 
-use super::files::{ProjectTree, as_path};
+use super::files::ProjectTree;
 use super::index::{FileHashEntry, FileStatSnapshot, TIMESTAMP_RESOLUTION};
-use crate::Report;
+use crate::{Report, as_path};
 
 /// Refreshes the git index of each repository, and warns if git cannot use one. Does nothing if git is not installed.
 ///

@@ -15,10 +15,10 @@ use std::time::{Duration, SystemTime};
 
 use remuda_wire::agent::v1::ProjectFile;
 
-use super::files::{as_path, is_in_git_directory};
+use super::files::is_in_git_directory;
 use super::index::{FileHashIndex, SigningKey, changed_at};
 use super::merge::Destination;
-use crate::{Report, is_below};
+use crate::{Report, as_path, is_below};
 
 /// The range of times that the files of one fetch share. Each rank adds a nanosecond.
 const RANK_RANGE: Duration = Duration::from_millis(1);

@@ -19,11 +19,10 @@ use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
 
 use super::baseline::Baseline;
-use super::index::ContentHash;
 use super::order::rank_times;
 use super::stream::SyncStreamWriter;
 use super::{ProjectLocation, files};
-use crate::{Report, error_message, limits, pattern, stage};
+use crate::{Report, limits, pattern, stage};
 
 /// The maximum number of result files that are reported by name when they exceed the size limit. The rest are only
 /// counted.
@@ -57,11 +56,11 @@ pub(crate) fn send_results(
     paths.iter().for_each(|path| results.add_matches(Path::new(path)));
     let mut files = results.files;
     let ranks = rank_times(&files.iter().map(|file| file.metadata.modified().ok()).collect::<Vec<_>>());
-    files.iter_mut().zip(ranks).for_each(|(file, rank)| file.rank = rank);
+    files.iter_mut().zip(ranks).for_each(|(file, rank)| file.entry.rank = rank);
 
     // Name the leftovers, so that a report from an earlier run is not mistaken for this job's.
-    let was_sent = |file: &ResultFile| file.sent_hash.is_some() && file.source == location.folder.join(&file.path);
-    let leftovers = files.iter().filter(|file| !was_sent(file) && file.unchanged_since.is_some());
+    let was_sent = |file: &ResultFile| !file.entry.hash.is_empty() && file.source == location.folder.join(&file.path);
+    let leftovers = files.iter().filter(|file| !was_sent(file) && file.entry.unchanged_since.is_some());
     let leftovers = leftovers.map(|file| file.path.clone()).collect();
     report.warn_about_each(&leftovers, "is left over from an earlier job; this job did not write it");
     report.warn_about_each(&baseline.deleted_files(paths), "was deleted by the job, but is not deleted locally");
@@ -113,7 +112,7 @@ fn send_files(
                     report.warn(&file.path, format_args!("{size} bytes, {OVER_LIMIT_MESSAGE}"));
                 }
             }
-            Err(error) => report_error(report, &file.path, &error),
+            Err(error) => report.record_unreadable(&file.path, &error),
             Ok(()) => {}
         }
     }
@@ -124,42 +123,21 @@ fn send_files(
     to.send_now(Part::Done(ProjectDone::default()))
 }
 
-fn report_error(report: &mut Report, path: &Path, error: &io::Error) {
-    match error.kind() {
-        ErrorKind::NotFound => report.warn(path, "was removed during the copy"),
-        _ => report.record_failure(path, error_message(error)),
-    }
-}
-
 /// A regular file or symlink that is to be sent.
 struct ResultFile {
     /// The path relative to the working directory.
     path: PathBuf,
     /// The path from which the content is read.
     source: PathBuf,
-    mode: u32,
     metadata: Metadata,
-    /// The hash of the version that the client sent, if this is a project file.
-    sent_hash: Option<ContentHash>,
-    /// The time of the last change, unless the command wrote the file.
-    unchanged_since: Option<SystemTime>,
-    /// For a file that an earlier job has left, the oldest project file that is newer. Otherwise it is empty.
-    older_than: Vec<u8>,
-    rank: u32,
+    /// The entry that announces the file in the stream.
+    entry: ProjectFile,
 }
 
 impl ResultFile {
     /// Sends the file. The outer error concerns the stream, and the inner one only this file.
     fn send(&self, to: &mut SyncStreamWriter<impl Write>, limit: u64) -> io::Result<io::Result<()>> {
-        let file = ProjectFile {
-            path: self.path.as_os_str().as_bytes().to_vec(),
-            mode: self.mode,
-            hash: self.sent_hash.map(Vec::from).unwrap_or_default(),
-            unchanged_since: self.unchanged_since.map(Into::into),
-            older_than: self.older_than.clone(),
-            rank: self.rank,
-        };
-        files::send(to, file, &self.source, &self.metadata, limit, |_| ())
+        files::send(to, self.entry.clone(), &self.source, &self.metadata, limit, |_| ())
     }
 
     /// Returns `true` if this file takes at most `max_bytes` bytes when compressed. A read error is ignored here, and
@@ -187,9 +165,7 @@ impl ResultLister<'_> {
     /// Adds the files that a requested path or pattern matches. Warns if there are none, or if all of them are project
     /// files that the command did not write.
     fn add_matches(&mut self, path: &Path) {
-        let requested = self.top.join(path);
-        let mut found =
-            if requested.symlink_metadata().is_ok() { vec![requested] } else { pattern::expand_glob(&requested) };
+        let mut found = pattern::expand_glob(&self.top.join(path));
         found.retain(|path| path.exists());
 
         let first_new = self.files.len();
@@ -213,8 +189,7 @@ impl ResultLister<'_> {
         let added = &self.files[first_new..];
 
         let is_untouched = |file: &ResultFile| {
-            let has_hash = |sent| files::hash_file(&file.source, &file.metadata).is_ok_and(|hash| hash == sent);
-            file.unchanged_since.is_some() && file.sent_hash.is_some_and(has_hash)
+            file.entry.unchanged_since.is_some() && self.baseline.is_as_sent(&file.path, &file.source, &file.metadata)
         };
         let matches = |file: &&ResultFile| pattern::matches_path_or_parent(path, &file.path);
         let name = if path.as_os_str().is_empty() { Path::new(".") } else { path };
@@ -258,9 +233,8 @@ impl ResultLister<'_> {
 
     /// Returns `true` if a path is a regular file with the contents that the client sent.
     fn has_sent_contents(&self, path: &Path) -> bool {
-        let Some(sent) = self.baseline.sent_hash(path) else { return false };
         let source = self.top.join(path);
-        fs::metadata(&source).is_ok_and(|found| found.is_file() && files::hash_file(&source, &found).ok() == Some(sent))
+        fs::metadata(&source).is_ok_and(|found| found.is_file() && self.baseline.is_as_sent(path, &source, &found))
     }
 
     /// Adds the file at `requested_path`, or all files below it, to the list of results to send.
@@ -279,7 +253,7 @@ impl ResultLister<'_> {
                 Err(error) => Err(error),
             };
             if let Err(error) = listed {
-                report_error(self.report, &path, &error);
+                self.report.record_unreadable(&path, &error);
             }
         }
     }
@@ -295,10 +269,15 @@ impl ResultLister<'_> {
         let sent_hash = self.baseline.sent_hash(path);
         let unchanged_since = self.baseline.unchanged_since(path, &source, &metadata);
         let left_at = metadata.modified().ok().filter(|_| sent_hash.is_none() && unchanged_since.is_some());
-        let older_than = left_at.and_then(|time| self.baseline.oldest_file_after(time)).unwrap_or_default().to_vec();
-
-        let path = path.to_owned();
-        self.files.push(ResultFile { path, source, mode, metadata, sent_hash, unchanged_since, older_than, rank: 0 });
+        let entry = ProjectFile {
+            path: path.as_os_str().as_bytes().to_vec(),
+            mode,
+            hash: sent_hash.map(Vec::from).unwrap_or_default(),
+            unchanged_since: unchanged_since.map(Into::into),
+            older_than: left_at.and_then(|time| self.baseline.oldest_file_after(time)).unwrap_or_default().to_vec(),
+            rank: 0,
+        };
+        self.files.push(ResultFile { path: path.to_owned(), source, metadata, entry });
         Ok(())
     }
 }

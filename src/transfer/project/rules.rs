@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 /// Parses an ignore file. Returns its patterns, and the line number and error of each invalid line.
@@ -23,12 +22,6 @@ pub(super) fn parse_ignore_file(text: &str) -> (Gitignore, Vec<(usize, String)>)
         Gitignore::empty()
     });
     (built, errors)
-}
-
-/// Returns `Some(true)` if a pattern ignores the path, `Some(false)` if a `!` pattern re-includes it, and `None` if no
-/// pattern matches.
-pub(super) fn ignore_decision<T>(found: &Match<T>) -> Option<bool> {
-    (!found.is_none()).then(|| found.is_ignore())
 }
 
 /// A pattern that matches a path. Of two patterns, the greater one is in a nearer ignore file or on a later line.

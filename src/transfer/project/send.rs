@@ -12,12 +12,12 @@ use remuda_wire::agent::v1::{
     ProjectDone, ProjectFile, ProjectOffer, ProjectOutcome, ProjectQuery, ProjectRanks, ProjectSummary,
 };
 
-use super::files::{self, ProjectTree, as_path, is_in_git_directory};
+use super::files::{self, ProjectTree, is_in_git_directory};
 use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, finalize_content_hash};
 use super::order::{UNORDERED, UNRANKED, rank_times};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{FILES_MAX, groups, protocol_error};
-use crate::{Report, pattern, shown, with_path};
+use crate::{Report, as_path, pattern, shown, with_path};
 
 /// The number of attempts to send a file that keeps changing while it is read.
 const MAX_SEND_ATTEMPTS: u32 = 3;
@@ -103,15 +103,15 @@ pub fn send(
     (progress, planned): (&Progress, impl FnOnce(&mut dyn Iterator<Item = (&[u8], u64)>)),
     report: &mut Report,
 ) -> io::Result<Sent> {
-    let Source { top, mut paths, external, list_committed, id, key, index: index_file, ignored } = source;
+    let Source { top, mut paths, id, key, index: index_file, .. } = source;
     let mut from = SyncStreamReader::new(from)?;
     let mut to = SyncStreamWriter::new(to)?;
     // Send the offer first, so that the worker scans its files while we scan ours.
     to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec(), summary_only: false }))?;
     let index = index_file.as_deref().map(|file| FileHashIndex::load(file, &key)).unwrap_or_default();
-    paths.extend(external.keys().cloned());
+    paths.extend(source.external.keys().cloned());
     paths.sort();
-    let mut tree = ProjectTree::with_external(&top, external);
+    let mut tree = ProjectTree::with_external(&top, source.external);
     let mut listed = list_files(&mut tree, paths, &index, report)?;
 
     let summary = read_summary(&mut from)?;
@@ -135,7 +135,7 @@ pub fn send(
         removed: removed.iter().filter(|path| !is_in_git_directory(path)).count(),
         ..Sent::default()
     };
-    let ranks = rank_files(&listed, &list_committed(&top));
+    let ranks = rank_files(&listed, &(source.list_committed)(&top));
     removed.into_iter().try_for_each(|path| to.add(Part::Removed(path)))?;
     for &number in &changed {
         let entry = &mut listed[number];
@@ -147,7 +147,7 @@ pub fn send(
         entry.known = send_file(&mut tree, entry, ranks[number], &mut to, progress, report)?;
     }
     send_order(&listed, &ranks, &changed, &mut to)?;
-    to.send_now(Part::Done(ignored))?;
+    to.send_now(Part::Done(source.ignored))?;
 
     let is_known = |entry: &ListedFile| index.files.get(&entry.file.path) == entry.known.as_ref();
     if let Some(file) = index_file.filter(|_| listed.len() != index.files.len() || !listed.iter().all(is_known)) {
@@ -266,7 +266,7 @@ fn list_files(
             }
         }
 
-        let known = index.files.get(&path).filter(|known| known.stamp == Some(FileStatSnapshot::of(&found))).copied();
+        let known = index.files.get(&path).filter(|known| known.matches(&found)).copied();
         let size = if found.is_file() { found.len() } else { 0 };
         let modified = found.modified().ok().filter(|_| found.is_file() && !is_in_git_directory(&path));
         listed.push(ListedFile {
@@ -291,7 +291,7 @@ fn hash_all_files(tree: &mut ProjectTree, listed: &mut [ListedFile]) -> io::Resu
             let now = SystemTime::now();
             let Some(found) = tree.metadata(&entry.file.path)? else { continue };
             // An unreadable file is reported later, when it is sent.
-            entry.known = FileHashEntry::cached_or_hashed(None, &tree.path(&entry.file.path), &found, now).ok();
+            entry.known = FileHashEntry::read(&tree.path(&entry.file.path), &found, now).ok();
         }
         entry.file.hash = entry.known.map(|known| known.hash.to_vec()).unwrap_or_default();
     }
@@ -329,14 +329,12 @@ fn compare_file_lists(
         }
     }
 
-    let mut changed = Vec::new();
-    for (number, ListedFile { file, .. }) in listed.iter().enumerate() {
-        if differs[groups::group_index_for_path(&file.path, count)]
+    let is_changed = |number: &usize| {
+        let file = &listed[*number].file;
+        differs[groups::group_index_for_path(&file.path, count)]
             && worker_files.remove(&file.path).as_ref() != Some(file)
-        {
-            changed.push(number);
-        }
-    }
+    };
+    let changed = (0..listed.len()).filter(is_changed).collect();
     Ok((changed, worker_files.into_keys().collect()))
 }
 

@@ -23,11 +23,11 @@ use std::path::{Path, PathBuf};
 use ignore::gitignore::Gitignore;
 use remuda_wire::agent::v1::{ProjectDone, ProjectOutcome};
 
-use super::files::{self, as_path, is_in_git_directory};
+use super::files::{self, is_in_git_directory};
 use super::index::FileHashEntry;
-use super::rules::{Rules, ignore_decision, parse_ignore_file};
+use super::rules::{Rules, parse_ignore_file};
 use super::shorten_path_list;
-use crate::{stage, with_path};
+use crate::{as_path, stage, with_path};
 
 /// The maximum depth to which directories left by a job are inspected. Deeper ones are removed entirely.
 const MAX_SWEEP_DEPTH: usize = 64;
@@ -62,9 +62,6 @@ pub(super) fn remove_stray_files(
     former_files: &[Vec<u8>],
     ignored: &ProjectDone,
 ) -> io::Result<ProjectOutcome> {
-    let project_directories = files::directories_of(files.keys());
-    let former_directories = files::directories_of(former_files.iter());
-
     let mut rules = Rules::default();
     for file in &ignored.ignore_files {
         rules.add(as_path(&file.folder), &file.text);
@@ -72,16 +69,15 @@ pub(super) fn remove_stray_files(
     let excludes = ignored.excludes.clone();
     let git = vec![(PathBuf::new(), LazyIgnorePatterns::new(Box::new(move || parse_ignore_file(&excludes).0)))];
 
-    let outcome = ProjectOutcome::default();
     let mut sweep = StrayFileSweep {
         top: root,
         files,
-        project_directories,
-        former_directories,
+        project_directories: files::directories_of(files.keys()),
+        former_directories: files::directories_of(former_files.iter()),
         rules,
         uses_gitignore: ignored.git,
         git,
-        outcome,
+        outcome: ProjectOutcome::default(),
     };
     sweep.sweep_directory(b"", 0)?;
     Ok(ProjectOutcome {
@@ -102,7 +98,7 @@ impl StrayFileSweep<'_> {
         {
             files::restore_owner(&place, &found);
         }
-        files::grant_owner_access(&place);
+        stage::grant_owner_access(&place);
         let entries = fs::read_dir(&place).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let entries = entries.map_err(|error| with_path(as_path(directory), &error))?;
 
@@ -127,9 +123,9 @@ impl StrayFileSweep<'_> {
                 if is_directory {
                     self.sweep_directory(&path, 0)?;
                 }
-                continue;
+            } else {
+                self.sweep_stray_entry(path, is_directory, depth)?;
             }
-            self.sweep_stray_entry(path, is_directory, depth)?;
         }
 
         self.git.truncate(before);
@@ -141,7 +137,7 @@ impl StrayFileSweep<'_> {
     /// files.
     fn sweep_stray_entry(&mut self, path: Vec<u8>, is_directory: bool, depth: usize) -> io::Result<()> {
         let place = self.top.join(as_path(&path));
-        let remove = || files::remove_recursively(&place).map_err(|error| with_path(as_path(&path), &error));
+        let remove = || stage::remove_recursively(&place).map_err(|error| with_path(as_path(&path), &error));
 
         if depth == 0 && is_in_git_directory(&path) {
             return remove();
@@ -178,11 +174,11 @@ impl StrayFileSweep<'_> {
 
     /// Returns `true` if git's patterns ignore this exact path, without considering its parents.
     fn git_ignores(&self, path: &Path, is_directory: bool) -> bool {
-        let verdict = self.git.iter().rev().find_map(|(directory, patterns)| {
+        let last_match = self.git.iter().rev().find_map(|(directory, patterns)| {
             let rest = path.strip_prefix(directory).ok().filter(|rest| !rest.as_os_str().is_empty())?;
-            ignore_decision(&patterns.matched(rest, is_directory))
+            Some(patterns.matched(rest, is_directory)).filter(|found| !found.is_none())
         });
-        verdict.unwrap_or(false)
+        last_match.is_some_and(|found| found.is_ignore())
     }
 }
 

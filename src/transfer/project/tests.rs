@@ -21,7 +21,7 @@ use super::merge::{Action, Versions, decide};
 use super::order::{UNORDERED, advance_times};
 use super::stream::SyncStreamWriter;
 use super::*;
-use crate::Report;
+use crate::{Report, stage};
 
 /// A client directory named `here` and a worker directory named `there`.
 struct SyncFixture(TempDir);
@@ -61,7 +61,7 @@ impl SyncFixture {
             let place = self.path(side).join(OsStr::from_bytes(&path));
             let link = fs::read_link(&place).map(|target| target.into_os_string().into_encoded_bytes());
             let mode = place.symlink_metadata().unwrap().mode() & !0o677;
-            (files::as_path(&path).to_owned(), (mode, link.or_else(|_| fs::read(&place)).unwrap()))
+            (crate::as_path(&path).to_owned(), (mode, link.or_else(|_| fs::read(&place)).unwrap()))
         };
         self.seen(side).into_iter().map(read).collect()
     }
@@ -106,13 +106,13 @@ fn edit(pair: &SyncFixture, side: &str, random: &mut impl rand::Rng) -> io::Resu
     let mut path = pair.path(side);
     for _ in 0..random.random_range(1..4) {
         if !path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-            files::remove_recursively(&path).and_then(|()| fs::create_dir(&path))?;
+            stage::remove_recursively(&path).and_then(|()| fs::create_dir(&path))?;
         }
         path.push(OsStr::from_bytes(NAMES.choose(random).unwrap()));
     }
     let is_file = path.symlink_metadata().is_ok_and(|found| found.is_file());
     if !is_file {
-        files::remove_recursively(&path)?;
+        stage::remove_recursively(&path)?;
     }
     let targets = ["a".into(), ".".into(), "..".into(), "nowhere".into(), pair.path("outside")];
     match random.random_range(0..12) {
@@ -121,9 +121,9 @@ fn edit(pair: &SyncFixture, side: &str, random: &mut impl rand::Rng) -> io::Resu
             fs::write(&path, [byte]).and_then(|()| File::open(&path)?.set_modified(SystemTime::UNIX_EPOCH))
         }
         5 if is_file => fs::set_permissions(&path, Permissions::from_mode(0o755)),
-        6 | 7 => files::remove_recursively(&path).and_then(|()| symlink(targets.choose(random).unwrap(), &path)),
+        6 | 7 => stage::remove_recursively(&path).and_then(|()| symlink(targets.choose(random).unwrap(), &path)),
         8 | 9 => fs::write(path.with_file_name(".gitignore"), RULES.choose(random).unwrap()),
-        _ => files::remove_recursively(&path),
+        _ => stage::remove_recursively(&path),
     }
 }
 
