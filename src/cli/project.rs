@@ -18,7 +18,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use remuda_daemon::atomic_file::Durability;
@@ -133,12 +133,15 @@ impl Project {
     /// Returns the number that identifies this checkout's build products on a worker. It is never 0. A new clone at the
     /// same path gets another number, if the file system records when files were created.
     pub(crate) fn checkout_id(&self) -> u64 {
-        let root = if self.is_repository { self.top.join(".git") } else { self.top.clone() };
-        let created = fs::symlink_metadata(root).and_then(|found| found.created()).ok();
-        let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
-
+        let created = self.creation_time().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
         let hash = blake3::keyed_hash(directory_id(&self.top).as_bytes(), &created.as_nanos().to_le_bytes());
         u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes")).max(1)
+    }
+
+    /// Returns the time at which this checkout was made, or `None` if the file system does not record it.
+    pub(crate) fn creation_time(&self) -> Option<SystemTime> {
+        let root = if self.is_repository { self.top.join(".git") } else { self.top.clone() };
+        fs::symlink_metadata(root).and_then(|found| found.created()).ok()
     }
 
     /// Returns `true` if this is a git clone in which nothing has been committed, merged or stashed.
@@ -204,6 +207,8 @@ impl Project {
             external: HashMap::new(),
             list_committed: |_| HashSet::new(),
             id: directory_id(&self.top).as_bytes().to_vec(),
+            checkout: self.checkout_id(),
+            fetch_history: fetch_history_file(&self.top),
             key,
             index,
             ignored,

@@ -13,7 +13,7 @@
 //!
 //! * After a sync, every project file has the client's contents, whatever an earlier job did to it.
 //! * A received file gets the worker's current time, so `make` rebuilds what changed regardless of clock skew. Other
-//!   files keep their times, unless their order would differ from the client's (see `order.rs`).
+//!   files keep their times, unless they were touched since the last sync or their order would differ (`order.rs`).
 //! * Only the first sync of a lease sweeps. Later ones keep whatever the lease's commands have created.
 //! * Neither side follows a symlink in the path of a project file, and the worker gets no file that is not on the
 //!   client's list.

@@ -22,7 +22,7 @@ TABLE_KINDS = ["ignored", "untracked", "committed"]
 MAKEFILE = """\
 app: a.o b.o table
 \t@cat $^ > $@
-%.o: %.c
+%.o: %.c Makefile
 \t@{ cat $<; echo flags=$(FLAGS); } > $@
 table: table.in
 \t@cp $< $@
@@ -34,11 +34,12 @@ GIT_IDENTITY = ["-c", "user.name=a", "-c", "user.email=a@example.com"]
 
 @dataclass
 class Checkout:
-    """A work tree. Its builds use its name as their flags, which `make` does not track."""
+    """A work tree. The flags of its builds, which `make` does not track, start with its name."""
 
     top: Path
     environment: dict[str, str]
     table_kind: str
+    flags_version: int = 0
 
     def run(self, *command: str | Path, directory: Path | None = None) -> subprocess.CompletedProcess[str]:
         self.wait_for_next_tick()
@@ -59,7 +60,7 @@ class Checkout:
         assert may_fail or result.returncode == 0, result.stderr
 
     def make_command(self, target: str) -> list[str]:
-        return ["make", "-s", target, f"FLAGS={self.top.name}"]
+        return ["make", "-s", target, f"FLAGS={self.top.name}-{self.flags_version}"]
 
     def make(self) -> None:
         self.run(*self.make_command("app")).check_returncode()
@@ -80,6 +81,17 @@ class Checkout:
         print(f"{self.top.name}$ echo {text} > {name}")
         (self.top / name).write_text(text + "\n")
 
+    def touch(self, name: str) -> None:
+        self.wait_for_next_tick()
+        print(f"{self.top.name}$ touch {name}")
+        os.utime(self.top / name)
+
+    def change_flags(self, *touched: str) -> None:
+        """Choose other flags, and touch files so that `make` rebuilds everything with them."""
+        self.flags_version += 1
+        for name in touched:
+            self.touch(name)
+
     def read(self, name: str) -> str | None:
         file = self.top / name
         return file.read_text() if file.exists() else None
@@ -95,7 +107,8 @@ class Checkout:
 
     def take_random_step(self, random: Random) -> None:
         """Do one thing that involves no worker. Git may refuse it, as it would for a developer."""
-        match random.choice(["edit", "edit", "make", "make", "commit", "switch", "stash", "pop", "touch", "try"]):
+        steps = ["edit", "edit", "make", "make", "commit", "switch", "stash", "pop", "touch", "flags", "try"]
+        match random.choice(steps):
             case "edit":
                 self.edit(random)
             case "make":
@@ -109,12 +122,12 @@ class Checkout:
             case "pop":
                 self.git("stash", "pop", may_fail=True)
             case "touch":
-                self.wait_for_next_tick()
                 file = self.top / random.choice([*SOURCES, "table"])
                 # Touching an ignored product would only make the local build wrong, because it is not sent.
                 if file.exists() and (file.name in SOURCES or self.table_kind != "ignored"):
-                    print(f"{self.top.name}$ touch {file.name}")
-                    os.utime(file)
+                    self.touch(file.name)
+            case "flags":
+                self.change_flags(*random.choice([["Makefile"], ["a.c", "b.c"]]))
             case "try":
                 self.edit(random)
                 self.make()

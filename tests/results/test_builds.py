@@ -1,10 +1,11 @@
-"""Compares remote builds with local ones, across edits, local builds, commits, branches, stashes and checkouts.
+"""Compares remote builds with local ones, across edits, `touch`, local builds, commits, branches, stashes and checkouts.
 
 The expected result of a job comes from running its command in a copy of the checkout that has kept the modification
 times. REMUDA_SEEDS sets the number of seeds.
 """
 
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
@@ -78,8 +79,14 @@ class Job:
 
     def check_nothing_is_rebuilt(self) -> None:
         if self.keeps_sent_files:
-            again = self.checkout.run(*remuda_run(self.worker), "make", "-q", "app")
-            assert again.returncode == 0, f"a second run would rebuild: {again.stderr}"
+            assert is_up_to_date(self.checkout, worker=self.worker), "a second run would rebuild"
+
+
+def is_up_to_date(checkout: Checkout, *flags: str, target: str = "app", worker: int = 1) -> bool:
+    """Return whether `make` has nothing to do on a worker."""
+    asked = checkout.run(*remuda_run(worker, *flags), "make", "-q", target)
+    assert asked.returncode in (0, 1), asked.stderr
+    return asked.returncode == 0
 
 
 def table_time(top: Path) -> int | None:
@@ -194,6 +201,47 @@ def change_only_the_order(first: Checkout, _clone: Checkout) -> None:
     Job(first).run()
 
 
+def touch_the_makefile(first: Checkout, _clone: Checkout) -> None:
+    workers = range(1, WORKERS + 1)
+    for worker in workers:
+        Job(first, worker=worker).run()
+    first.change_flags("Makefile")
+    for worker in workers:
+        job = Job(first, worker=worker)
+        job.run()
+        job.check_nothing_is_rebuilt()
+
+
+def fetch_a_regenerated_file(first: Checkout, _clone: Checkout) -> None:
+    first.make()
+    first.write("table.in", "new")
+    Job(first).run("app", "table")
+    assert is_up_to_date(first), "a fetched file was taken for a touched one"
+
+    # This time the job writes the same contents, so the fetch changes only the file's time.
+    first.touch("table.in")
+    Job(first).run("app", "table")
+    assert is_up_to_date(first), "a file that a fetch has dated was taken for a touched one"
+
+
+def share_a_chosen_key(first: Checkout, clone: Checkout) -> None:
+    key = "--job-label=job-key=chosen"
+    first.git("commit", "--allow-empty", "-m", "not a new clone")
+    first.write("table", "main")
+    first.run(*remuda_run(1, key), *first.make_command("app")).check_returncode()
+
+    # Like a CI system, make each new clone at the same path.
+    for _ in range(2):
+        shutil.rmtree(clone.top)
+        first.git("clone", ".", clone.top)
+        assert is_up_to_date(clone, key, target="a.o"), "a new clone lost the shared build"
+
+    for checkout in (clone, first):
+        checkout.touch("a.c")
+        assert not is_up_to_date(checkout, key, target="a.o"), "a touched file was not noticed"
+        checkout.run(*remuda_run(1, key), *checkout.make_command("a.o")).check_returncode()
+
+
 Scenario = Callable[[Checkout, Checkout], None]
 SCENARIOS: list[Scenario] = [
     fetch_after_a_stashed_experiment,
@@ -202,6 +250,9 @@ SCENARIOS: list[Scenario] = [
     alternate_between_clones,
     fetch_two_results_in_order,
     change_only_the_order,
+    touch_the_makefile,
+    fetch_a_regenerated_file,
+    share_a_chosen_key,
 ]
 
 

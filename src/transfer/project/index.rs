@@ -61,17 +61,21 @@ impl FileStatSnapshot {
         to_system_time(self.written)
     }
 
+    pub(super) fn changed(&self) -> SystemTime {
+        to_system_time(self.changed)
+    }
+
     /// Returns `true` if any change to the file after the time `at` is certain to alter this metadata. That is not so
     /// if the file last changed within one timestamp tick of `at`.
     fn detects_changes_after(&self, at: SystemTime) -> bool {
         let is_coarse = self.changed.1 % 10_000_000 == 0;
-        to_system_time(self.changed) + if is_coarse { COARSE_TIMESTAMP_RESOLUTION } else { TIMESTAMP_RESOLUTION } < at
+        self.changed() + if is_coarse { COARSE_TIMESTAMP_RESOLUTION } else { TIMESTAMP_RESOLUTION } < at
     }
 }
 
 /// Returns the time at which a file's contents or inode last changed (its ctime).
 pub(super) fn changed_at(metadata: &Metadata) -> SystemTime {
-    to_system_time((metadata.ctime(), metadata.ctime_nsec()))
+    FileStatSnapshot::of(metadata).changed()
 }
 
 fn to_system_time((seconds, nanos): (i64, i64)) -> SystemTime {
@@ -93,6 +97,10 @@ pub(super) struct FileHashIndex {
     /// The epoch (fencing token) of the lease under which the project was sent to the worker. Unused on the client.
     pub(super) lease: u64,
     pub(super) files: HashMap<Vec<u8>, FileHashEntry>,
+    /// The checkouts that were last sent to the worker, newest first, each with the newest ctime of its files then.
+    /// They are stored after the other fields, where releases before 0.6.0 ignore them.
+    #[serde(skip)]
+    pub(super) syncs: Vec<(u64, SystemTime)>,
     /// Whether the index was loaded with a valid signature, so that no job can have written it.
     #[serde(skip)]
     pub(super) is_authentic: bool,
@@ -110,7 +118,8 @@ impl FileHashIndex {
         else {
             return Self::default();
         };
-        let mut index: Self = postcard::from_bytes(rest).unwrap_or_default();
+        let (mut index, syncs): (Self, _) = postcard::take_from_bytes(rest).unwrap_or_default();
+        index.syncs = postcard::from_bytes(syncs).unwrap_or_default();
         index.is_authentic = blake3::keyed_hash(key, rest) == *signature;
         if !index.is_authentic {
             index.files.retain(|path, known| {
@@ -130,7 +139,7 @@ impl FileHashIndex {
     }
 
     pub(super) fn save(&self, path: &Path, key: &SigningKey) -> io::Result<()> {
-        let rest = postcard::to_allocvec(self).map_err(io::Error::other)?;
+        let rest = postcard::to_allocvec(&(self, &self.syncs)).map_err(io::Error::other)?;
         let bytes = [&[INDEX_FORMAT_VERSION][..], blake3::keyed_hash(key, &rest).as_bytes(), &rest].concat();
         fs::create_dir_all(folder_of(path))?;
         let temporary = path.with_extension(uuid::Uuid::new_v4().simple().to_string());

@@ -21,6 +21,10 @@ use super::order::UNRANKED;
 use super::result_times::ResultTimes;
 use crate::{Report, as_path, shown};
 
+/// The hash in the fetch history of a file that only got a new time. The next sync must not take that for a `touch`, but
+/// the contents are still the user's.
+const ONLY_DATED: ContentHash = [0xff; 16];
+
 /// How a local directory is related to the job whose results it receives.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DestinationKind {
@@ -163,10 +167,12 @@ impl<'a> Merger<'a> {
                 return Err(io::Error::other("is a file on the worker, but not a regular file locally"));
             }
             Action::AlreadyPresent => {
-                if versions.job_touched && !versions.user_touched && file.rank != UNRANKED {
+                let is_dated = versions.job_touched && !versions.user_touched && file.rank != UNRANKED;
+                if is_dated {
                     self.times.set(&tree.path(&path), &path, file);
                 }
-                self.history.files.extend((file.hash != hash).then_some((path, FileHashEntry { hash, stamp: None })));
+                let result = if file.hash == hash { is_dated.then_some(ONLY_DATED) } else { Some(hash) };
+                self.history.files.extend(result.map(|hash| (path, FileHashEntry { hash, stamp: None })));
                 return Ok(());
             }
             Action::Write => {}

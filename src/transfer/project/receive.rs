@@ -26,6 +26,9 @@ use super::{FILES_MAX, ProjectLocation, groups, protocol_error, repository, shor
 use crate::stage::{self, StagingDirectory};
 use crate::{Report, as_path, is_below, with_path};
 
+/// The number of checkouts whose last sync is remembered. CI jobs that share a job key add one with each new clone.
+const MAX_REMEMBERED_SYNCS: usize = 16;
+
 /// Receives a project's files from the client, and makes the job's working directory match them.
 pub(crate) fn receive(
     location: &ProjectLocation,
@@ -63,12 +66,14 @@ pub(crate) fn receive(
 
     let formerly_removed = index.files.extract_if(|_, entry| *entry == FileHashEntry::REMOVED);
     let mut removed: Vec<_> = formerly_removed.map(|(path, _)| path).collect();
-    let (existing, modified) = incoming.existing_files(index);
+    let (existing, modified) = incoming.existing_files(index.files);
     removed.extend(modified.iter().filter(|path| !incoming.files.contains_key(*path)).cloned());
 
     let count = groups::group_count_for(existing.len());
     let digests = groups::group_digests(&existing, count);
-    to.send_now(Part::Summary(ProjectSummary { digests, sends_outcome: true, modified: shorten_path_list(modified) }))?;
+    let modified = shorten_path_list(modified);
+    let newest_change = index.syncs.iter().find(|sync| sync.0 == offer.checkout).map(|sync| sync.1.into());
+    to.send_now(Part::Summary(ProjectSummary { digests, sends_outcome: true, modified, newest_change }))?;
     if offer.summary_only {
         return Ok(());
     }
@@ -116,6 +121,12 @@ pub(crate) fn receive(
             incoming.warn_about_remaining_directories(&removed[known_removals..], report);
         }
         repository::refresh_indexes(&mut incoming.tree, &mut incoming.files, &done.repositories, report);
+
+        if let Some(time) = done.newest_change.and_then(|time| time.try_into().ok()).filter(|_| offer.checkout != 0) {
+            index.syncs.retain(|sync| sync.0 != offer.checkout);
+            index.syncs.insert(0, (offer.checkout, time));
+            index.syncs.truncate(MAX_REMEMBERED_SYNCS);
+        }
         Ok(outcome)
     });
 
@@ -124,7 +135,8 @@ pub(crate) fn receive(
     }
     // A sweep that has not finished is left to the next sync.
     let lease = if is_first_sync && outcome.is_err() { 0 } else { location.lease };
-    let mut index = FileHashIndex { id: offer.id, lease, files: incoming.files, is_authentic: true };
+    let mut index =
+        FileHashIndex { id: offer.id, lease, files: incoming.files, syncs: index.syncs, is_authentic: true };
     // The job starts after this, and nothing else writes to these files.
     index.invalidate_recently_changed(SystemTime::now());
     if outcome.is_ok() || !is_index_blank {
@@ -148,11 +160,11 @@ impl IncomingProject {
     /// Inspects the files that the previous sync left on the worker, as listed in `index`. Returns two lists: the files
     /// that still exist, with their current modes and hashes, and the paths that a job has changed or removed. An
     /// unreadable file counts as removed.
-    fn existing_files(&mut self, index: FileHashIndex) -> (Vec<ProjectFile>, Vec<Vec<u8>>) {
-        let mut existing = Vec::with_capacity(index.files.len());
+    fn existing_files(&mut self, index: HashMap<Vec<u8>, FileHashEntry>) -> (Vec<ProjectFile>, Vec<Vec<u8>>) {
+        let mut existing = Vec::with_capacity(index.len());
         let mut modified = Vec::new();
-        self.files.reserve(index.files.len());
-        for (path, sent) in index.files {
+        self.files.reserve(index.len());
+        for (path, sent) in index {
             let current = self.current_state(&path, &sent);
             if current.is_none_or(|(_, known)| known.hash != sent.hash) && !is_in_git_directory(&path) {
                 modified.push(path.clone());

@@ -1,5 +1,6 @@
 //! The client's side of a sync, which compares its files with the worker's and sends the differences.
 
+use std::cell::LazyCell;
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
@@ -13,7 +14,7 @@ use remuda_wire::agent::v1::{
 };
 
 use super::files::{self, ProjectTree, is_in_git_directory};
-use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, finalize_content_hash};
+use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, finalize_content_hash};
 use super::order::{UNORDERED, UNRANKED, rank_times};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{FILES_MAX, groups, protocol_error};
@@ -43,6 +44,10 @@ pub struct Source {
     pub list_committed: fn(&Path) -> HashSet<Vec<u8>>,
     /// An identifier that distinguishes this project from others.
     pub id: Vec<u8>,
+    /// The number by which a worker recognizes this copy of the project. If it is 0, `touch` goes unnoticed.
+    pub checkout: u64,
+    /// The file that lists what fetches have written into `top`, if there is one.
+    pub fetch_history: Option<PathBuf>,
     /// The client's secret key for signing the caches of file hashes. It must be the same for every sync.
     pub key: [u8; 32],
     /// The file that caches hashes between syncs, or `None` if there is nowhere to store it.
@@ -83,8 +88,8 @@ pub struct Sent {
 struct ListedFile {
     file: ProjectFile,
     size: u64,
-    /// The modification time, or `None` for anything but a regular file outside `.git`.
-    modified: Option<SystemTime>,
+    /// The `stat` data, or `None` for anything but a regular file outside `.git`.
+    stat: Option<FileStatSnapshot>,
     /// The file's hash and the `stat` data for which it is valid, or `None` until the file has been hashed.
     known: Option<FileHashEntry>,
     /// Whether the file disappeared before it could be sent, as an editor's temporary file might.
@@ -103,12 +108,13 @@ pub fn send(
     (progress, planned): (&Progress, impl FnOnce(&mut dyn Iterator<Item = (&[u8], u64)>)),
     report: &mut Report,
 ) -> io::Result<Sent> {
-    let Source { top, mut paths, id, key, index: index_file, .. } = source;
+    let Source { top, mut paths, id, checkout, key, index: index_file, .. } = source;
     let mut from = SyncStreamReader::new(from)?;
     let mut to = SyncStreamWriter::new(to)?;
     // Send the offer first, so that the worker scans its files while we scan ours.
-    to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec(), summary_only: false }))?;
-    let index = index_file.as_deref().map(|file| FileHashIndex::load(file, &key)).unwrap_or_default();
+    to.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec(), summary_only: false, checkout }))?;
+    let load = |file: Option<&Path>, key| file.map(|file| FileHashIndex::load(file, &key)).unwrap_or_default();
+    let index = load(index_file.as_deref(), key);
     paths.extend(source.external.keys().cloned());
     paths.sort();
     let mut tree = ProjectTree::with_external(&top, source.external);
@@ -146,8 +152,19 @@ pub fn send(
         }
         entry.known = send_file(&mut tree, entry, ranks[number], &mut to, progress, report)?;
     }
-    send_order(&listed, &ranks, &changed, &mut to)?;
-    to.send_now(Part::Done(source.ignored))?;
+
+    // A file needs a new time if it was written after the newest change that this worker has seen. Its ctime must
+    // agree, because a time in the future would count in every sync. A fetch only delivers what a job has built on.
+    let last_seen = summary.newest_change.and_then(|time| SystemTime::try_from(time).ok());
+    let fetched = LazyCell::new(|| load(source.fetch_history.as_deref(), SigningKey::default()).files);
+    let is_touched = |entry: &ListedFile| {
+        let Some((stat, last_seen)) = entry.stat.zip(last_seen) else { return false };
+        stat.modified().min(stat.changed()) > last_seen
+            && fetched.get(&entry.file.path).is_none_or(|fetched| fetched.stamp != entry.stat)
+    };
+    send_order(&listed, &ranks, &changed, is_touched, &mut to)?;
+    let newest_change = listed.iter().filter_map(|entry| Some(entry.stat?.changed())).max().map(Into::into);
+    to.send_now(Part::Done(ProjectDone { newest_change, ..source.ignored }))?;
 
     let is_known = |entry: &ListedFile| index.files.get(&entry.file.path) == entry.known.as_ref();
     if let Some(file) = index_file.filter(|_| listed.len() != index.files.len() || !listed.iter().all(is_known)) {
@@ -164,23 +181,25 @@ pub fn send(
 
 /// Ranks the files by their modification times. The oldest ones get no order for as long as they are in `cloned`.
 fn rank_files(listed: &[ListedFile], cloned: &HashSet<Vec<u8>>) -> Vec<u32> {
-    let ranks = rank_times(&listed.iter().map(|entry| entry.modified).collect::<Vec<_>>());
+    let ranks = rank_times(&listed.iter().map(|entry| Some(entry.stat?.modified())).collect::<Vec<_>>());
     let ordered = listed.iter().zip(&ranks).filter(|(entry, _)| !cloned.contains(&entry.file.path));
     let first = ordered.map(|(_, rank)| *rank).filter(|rank| *rank != UNRANKED).min().unwrap_or(u32::MAX);
     ranks.into_iter().map(|rank| if rank < first { rank.min(UNORDERED) } else { rank }).collect()
 }
 
-/// Sends the ranks of all files. Agents of release 0.5.0 ignore them, so this also names the files that must stay as
-/// new as one that was sent (`changed`, which is sorted).
+/// Names the files that get a new time although they were not sent, and sends the ranks of all files. Agents of release
+/// 0.5.0 ignore ranks, so this also names the files that must stay as new as one in `changed`, which is sorted.
 fn send_order(
     listed: &[ListedFile],
     ranks: &[u32],
     changed: &[usize],
+    is_touched: impl Fn(&ListedFile) -> bool,
     to: &mut SyncStreamWriter<impl Write>,
 ) -> io::Result<()> {
     let oldest = changed.iter().map(|number| ranks[*number]).filter(|rank| *rank != UNRANKED).min().unwrap_or(u32::MAX);
     for (number, &rank) in ranks.iter().enumerate() {
-        if rank >= oldest && rank != UNORDERED && changed.binary_search(&number).is_err() {
+        let follows_change = rank >= oldest && rank != UNORDERED;
+        if changed.binary_search(&number).is_err() && (follows_change || is_touched(&listed[number])) {
             to.add(Part::Touched(ProjectFile { rank, hash: Vec::new(), ..listed[number].file.clone() }))?;
         }
     }
@@ -201,7 +220,8 @@ pub fn list_modified(
     except: &[PathBuf],
     (from, to): (impl Read, impl Write),
 ) -> io::Result<Vec<Vec<u8>>> {
-    SyncStreamWriter::new(to)?.send_now(Part::Offer(ProjectOffer { id, key: key.to_vec(), summary_only: true }))?;
+    let offer = ProjectOffer { id, key: key.to_vec(), summary_only: true, ..ProjectOffer::default() };
+    SyncStreamWriter::new(to)?.send_now(Part::Offer(offer))?;
     let mut modified = read_summary(&mut SyncStreamReader::new(from)?)?.modified;
     modified.retain(|path| !except.iter().any(|except| pattern::matches_path_or_parent(except, as_path(path))));
     Ok(modified)
@@ -268,14 +288,9 @@ fn list_files(
 
         let known = index.files.get(&path).filter(|known| known.matches(&found)).copied();
         let size = if found.is_file() { found.len() } else { 0 };
-        let modified = found.modified().ok().filter(|_| found.is_file() && !is_in_git_directory(&path));
-        listed.push(ListedFile {
-            file: ProjectFile { path, mode, ..ProjectFile::default() },
-            size,
-            modified,
-            known,
-            is_gone: false,
-        });
+        let stat = Some(FileStatSnapshot::of(&found)).filter(|_| found.is_file() && !is_in_git_directory(&path));
+        let file = ProjectFile { path, mode, ..ProjectFile::default() };
+        listed.push(ListedFile { file, size, stat, known, is_gone: false });
     }
 
     if outside_links > MAX_LINK_WARNINGS {

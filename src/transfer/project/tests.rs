@@ -73,6 +73,8 @@ impl SyncFixture {
             external: Default::default(),
             list_committed: |_| Default::default(),
             id: id.into(),
+            checkout: 1,
+            fetch_history: None,
             key: [7; 32],
             index: Some(self.path("index")),
             ignored: ProjectDone { git: true, ..ProjectDone::default() },
@@ -272,6 +274,31 @@ fn worker_has_the_clients_order_of_modification_times() {
             assert_eq!(times("there"), there, "seed {seed}, round {round}");
         }
     }
+}
+
+#[test]
+fn a_touched_file_becomes_newer_than_the_products_once() {
+    let pair = SyncFixture::new();
+    let time = |path: &str| pair.path(path).metadata().unwrap().modified().unwrap();
+    let touch = |path: &str| File::open(pair.path(path)).unwrap().set_modified(SystemTime::now()).unwrap();
+    for (path, text) in [("here/.gitignore", "app"), ("here/Makefile", ""), ("there/app", "")] {
+        fs::write(pair.path(path), text).unwrap();
+    }
+    pair.sync();
+    touch("there/app");
+    let before = time("there/.gitignore");
+
+    // Wait for the next tick of the file system's clock.
+    let synced = SystemTime::now();
+    while index::changed_at(&pair.path("here/Makefile").metadata().unwrap()) <= synced {
+        touch("here/Makefile");
+    }
+    assert_eq!(pair.sync().changed, 0);
+    let touched = time("there/Makefile");
+    assert!(touched > time("there/app"));
+
+    pair.sync();
+    assert_eq!((time("there/Makefile"), time("there/.gitignore")), (touched, before));
 }
 
 #[test]

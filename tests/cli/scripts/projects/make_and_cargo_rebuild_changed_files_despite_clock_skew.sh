@@ -11,7 +11,7 @@ with_make() {
   build() { echo "[$(skewed run . -- make -s)]"; }
   edit a.c; edit b.c; build; build; edit b.c; build; commit; edit a.c; build
   # A changed file that is older than the others makes them look new too, since they may be its sources.
-  git checkout -q a.c; touch -d 2001-01-01 a.c; build; touch b.c; build
+  git checkout -q a.c; touch -d 2001-01-01 a.c; build; touch b.c; build; build
 }
 
 # The Rust toolchain may be in a home directory that other users cannot read. Jobs that can read it get no caches, so
@@ -33,11 +33,11 @@ with_cargo() {
 
 ## make, an hour ahead
 skew=+3600; with_make | xargs
-#> [a.o b.o] [] [b.o] [a.o] [a.o b.o] []
+#> [a.o b.o] [] [b.o] [a.o] [a.o b.o] [b.o] []
 
 ## make, an hour behind
 skew=-3600; with_make | xargs
-#> [a.o b.o] [] [b.o] [a.o] [a.o b.o] []
+#> [a.o b.o] [] [b.o] [a.o] [a.o b.o] [b.o] []
 
 #: stop-dev
 #: setup rm -rf dev

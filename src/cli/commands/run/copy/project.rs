@@ -155,6 +155,10 @@ impl JobFiles {
         if self.shares_with_other_clones(project, client, lease).await {
             // Keeping the order in which git wrote the files would rebuild all that follow the first changed one.
             source.list_committed = list_committed;
+            if project.creation_time().is_none() {
+                // This clone looks like the last one at its path, so all of its files would count as touched.
+                source.checkout = 0;
+            }
         }
         if self.sharing == Sharing::HeldLease {
             ResultDirectory::save_upload(self.began, lease.key());
