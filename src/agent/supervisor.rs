@@ -170,8 +170,8 @@ pub struct JobSpec {
     pub time_limit: Option<TimeLimit>,
     /// The time that the pool gives a job to end after a signal.
     pub stop_grace: Duration,
-    /// How long output is collected after the main process has exited, or `None` for the usual time.
-    pub late_output_limit: Option<Duration>,
+    /// Whether the command ends with its main process, without waiting for the output of the others.
+    pub skips_late_output: bool,
 }
 
 /// The environment variable that identifies the processes started by a visitor, which is an account that may access a

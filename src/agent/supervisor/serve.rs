@@ -116,7 +116,7 @@ struct Supervisor {
     grace: Duration,
     /// The teardown that a forwarded signal has begun.
     teardown: Option<Teardown>,
-    late_output_limit: Option<Duration>,
+    skips_late_output: bool,
     ending: Option<EndingJob>,
     /// The job's exit status, until it has been written to disk.
     pending_exit: Option<Exit>,
@@ -153,7 +153,7 @@ impl Supervisor {
             timeout: None,
             grace: spec.stop_grace.max(MIN_GRACE_PERIOD),
             teardown: None,
-            late_output_limit: spec.late_output_limit,
+            skips_late_output: spec.skips_late_output,
             ending: None,
             pending_exit: None,
             exited: false,
@@ -307,8 +307,8 @@ impl Supervisor {
         self.out.drain();
         self.err.drain();
         let mut timer = LateOutputTimer::start(self.output_bytes(), Instant::now());
-        if let Some(limit) = self.late_output_limit {
-            timer.expire(Instant::now() + limit);
+        if self.skips_late_output {
+            timer.expire(Instant::now());
         }
         self.ending = Some(EndingJob { code, signal, took: self.begun.elapsed(), timer });
 

@@ -99,7 +99,7 @@ pub(crate) struct ExecutionSpec {
     #[serde(default)]
     pub(super) stop_grace: Duration,
     #[serde(default)]
-    pub(super) late_output_limit: Option<Duration>,
+    pub(super) skips_late_output: bool,
     /// The number of bytes kept of each output stream. Records from older releases get the default.
     #[serde(default = "output_bytes")]
     pub(super) output_bytes: u64,
@@ -277,7 +277,7 @@ pub(super) fn build_execution_spec(
         terminal: job.terminal,
         time_limit: job.time_limit,
         stop_grace: job.stop_grace,
-        late_output_limit: job.late_output_limit,
+        skips_late_output: job.skips_late_output,
         output_bytes: if job.terminal.is_some() { output_bytes.min(TERMINAL_OUTPUT_BYTES) } else { output_bytes },
         work: if job.folder.is_empty() { paths.work } else { paths.work.join(&job.folder) },
         folders: directories,

@@ -169,7 +169,7 @@ impl Executions {
 impl ExecutionService for Executions {
     #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "Execute", worker, job))]
     async fn execute(&self, request: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
-        let late_output_limit = late_output::late_output_limit(&request);
+        let late_output = late_output::LateOutput::of(&request);
         let request = request.into_inner();
         let named = request.execution.as_ref();
         let lease = request.lease.as_ref().or_else(|| named.and_then(|named| named.lease.as_ref()));
@@ -177,7 +177,7 @@ impl ExecutionService for Executions {
         let id = named.map(|named| named.id.clone()).unwrap_or_default();
         let detached = request.detach.is_some();
         let keeps_output = self.host.archives_job_output();
-        let attached = self.start_in_task(request, late_output_limit).await? == StartOutcome::Existing;
+        let attached = self.start_in_task(request, late_output).await? == StartOutcome::Existing;
         if !attached {
             self.workers.context().metrics.job_started();
             tracing::info!(worker, epoch, id, "job started");

@@ -22,7 +22,7 @@ use remuda_wire::convert::lease::{
     with_worker_and_agent,
 };
 use remuda_wire::convert::request::{build_registry_request, parse_request_id};
-use remuda_wire::{name, reasons, v1};
+use remuda_wire::{name, reasons, release, v1};
 use tonic::{Response, Status, Streaming};
 
 use super::call::call;
@@ -49,9 +49,10 @@ impl LeaseService {
     async fn acquire(
         &self,
         request: v1::AcquireWorkerRequest,
+        is_old_client: bool,
         deadline: Instant,
     ) -> Result<v1::AcquireWorkerResponse, Failure> {
-        let (proposal, mut call) = AcquireCall::validate(&self.replica, &request)?;
+        let (proposal, mut call) = AcquireCall::validate(&self.replica, &request, is_old_client)?;
         // The call may wait for hours, and the proposal has its own copy of the labels.
         drop(request);
 
@@ -231,7 +232,8 @@ type CallResponses = BoxStream<'static, Result<v1::StreamCallsResponse, Status>>
 impl v1::lease_service_server::LeaseService for LeaseService {
     method!(LeaseService, acquire_worker, v1::AcquireWorkerRequest, v1::AcquireWorkerResponse, |service, request| {
         let deadline = Deadline::of(&request, requested_wait_time(request.get_ref().wait.as_ref()));
-        service.replica.respond(service.acquire(request.into_inner(), deadline).await)
+        let is_old_client = release::is_unnamed_rust_client(request.metadata());
+        service.replica.respond(service.acquire(request.into_inner(), is_old_client, deadline).await)
     });
     call!(
         LeaseService,
@@ -267,7 +269,8 @@ impl v1::lease_service_server::LeaseService for LeaseService {
     type StreamCallsStream = CallResponses;
 
     method!(LeaseService, stream_calls, CallRequests, CallResponses, |service, request| {
-        let calls = LeaseStreamHandler::new(service.replica.clone());
+        let calls =
+            LeaseStreamHandler::new(service.replica.clone(), release::is_unnamed_rust_client(request.metadata()));
         Ok(Response::new(stream::serve(&service.replica, calls, request.into_inner())))
     });
     call!(LeaseService, get_lease, v1::GetLeaseRequest, v1::GetLeaseResponse, |service, request, deadline| service

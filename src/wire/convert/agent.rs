@@ -15,7 +15,7 @@ use super::worker::{capabilities_from_proto, retired_reason_code, run_stage_code
 use super::{Violations, duration, limits, upper_snake_case};
 use crate::execution_endpoint::ExecutionEndpoint;
 use crate::name::limits::{AGENT_BYTES_MAX, AGENT_BYTES_MIN};
-use crate::{name, reasons, v1};
+use crate::{name, reasons, release, v1};
 
 /// The name of the capability to run jobs' commands. An agent with the setting `commands = false` lists it among the
 /// capabilities that it lacks.
@@ -293,6 +293,7 @@ fn assignment_to_proto(state: &State, worker: &Worker, frozen: Option<FrozenPlan
                 stop_grace: Some(duration(frozen.map_or(Millis(0), |frozen| frozen.spec.cleaning.stop_grace))),
                 folders: frozen.map(|frozen| frozen.spec.plan.folders.clone()).unwrap_or_default(),
                 interrupted: lease.interrupted,
+                old_client: lease.job_labels.contains_key(release::OLD_CLIENT_LABEL),
                 root: frozen.and_then(|frozen| super::root::root_settings_to_proto(&frozen.spec.plan)),
                 cache: settings_with_cache
                     .and_then(|frozen| state.current_cache_name(&worker.id.pool, frozen.spec, &lease.job_labels))

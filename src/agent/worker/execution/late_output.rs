@@ -1,26 +1,37 @@
-//! Decides how long a client waits for the output of a command's background processes.
+//! Decides whether a client waits for the output of a command's background processes.
 //!
 //! Programs for releases before 0.5.0 expect a command that starts a server to end at once. Later ones expect the
 //! output of filters such as `tee`.
-
-use std::time::Duration;
 
 use remuda_wire::agent::v1::ExecuteRequest;
 use remuda_wire::release;
 use tonic::Request;
 
-/// The longest wait for a client that may belong to either 0.4.0 or 0.5.0. It is what 0.5.0 waits for a silent server.
-const UNKNOWN_RELEASE_LIMIT: Duration = Duration::from_secs(2);
+/// What a request says about its client's wish for late output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LateOutput {
+    Wanted,
+    Unwanted,
+    /// The request may be from 0.4.0 or from 0.5.0, whose Rust client names its release only to replicas.
+    Unknown,
+}
 
-/// Returns the time after the main process's exit at which a request's command ends, or `None` for the full wait.
-pub(super) fn late_output_limit(request: &Request<ExecuteRequest>) -> Option<Duration> {
-    let metadata = request.metadata();
-    let ExecuteRequest { timeout, detach, copy, .. } = request.get_ref();
-    if metadata.contains_key(release::HEADER) || timeout.is_some() || detach.is_some() || copy.is_some() {
-        return None;
+impl LateOutput {
+    pub(super) fn of(request: &Request<ExecuteRequest>) -> Self {
+        let metadata = request.metadata();
+        let ExecuteRequest { timeout, detach, copy, .. } = request.get_ref();
+        if metadata.contains_key(release::HEADER) || timeout.is_some() || detach.is_some() || copy.is_some() {
+            Self::Wanted
+        } else if release::is_unnamed_rust_client(metadata) {
+            Self::Unknown
+        } else {
+            Self::Unwanted
+        }
     }
 
-    // The Rust client of 0.5.0 named its release only to replicas, so its requests look like those of 0.4.0.
-    let is_rust_client = metadata.get("user-agent").is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"));
-    Some(if is_rust_client { UNKNOWN_RELEASE_LIMIT } else { Duration::ZERO })
+    /// Returns `true` if the command must end with its main process. `is_old_holder` says whether it is for the holder
+    /// of a lease that a client before 0.5.0 has acquired.
+    pub(super) fn is_skipped(self, is_old_holder: bool) -> bool {
+        self == Self::Unwanted || (self == Self::Unknown && is_old_holder)
+    }
 }

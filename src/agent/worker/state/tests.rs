@@ -39,6 +39,7 @@ fn lease(epoch: u64) -> AssignedLease {
         cache: String::new(),
         root: None,
         interrupted: false,
+        old_client: false,
     }
 }
 

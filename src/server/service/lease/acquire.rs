@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use prost::Message as _;
+use remuda_registry::limits::LABELS_MAX;
 use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::selector::{Labels, Selector};
@@ -18,7 +19,7 @@ use remuda_wire::convert::lease::{acquire_from_proto, granted_lease_to_proto, wi
 use remuda_wire::convert::pool::worker_counts_to_proto;
 use remuda_wire::convert::request::{build_registry_request, format_request_id};
 use remuda_wire::waiting::{WHY_FACT, explain_wait};
-use remuda_wire::{reasons, v1};
+use remuda_wire::{reasons, release, v1};
 
 use crate::access::{self, About, Share};
 use crate::failure::Failure;
@@ -83,7 +84,11 @@ impl AcquireCall {
     ///
     /// # Errors
     /// Fails with all invalid fields, or with `DISK_LOW`, `UPGRADE_UNFINISHED` or `TOO_MANY_CALLS`.
-    pub(super) fn validate(replica: &Replica, request: &v1::AcquireWorkerRequest) -> Result<(Proposal, Self), Failure> {
+    pub(super) fn validate(
+        replica: &Replica,
+        request: &v1::AcquireWorkerRequest,
+        is_old_client: bool,
+    ) -> Result<(Proposal, Self), Failure> {
         let started_at = Instant::now();
         let acquire = acquire_from_proto(request);
         let facts = acquire.as_ref().ok().map(|acquire| {
@@ -97,7 +102,14 @@ impl AcquireCall {
             0 | 1 => Command::AcquireWorker(acquire),
             count => Command::AcquireWorkers { acquire, count },
         });
-        let proposal = build_registry_request("AcquireWorker", request.request.as_ref(), command)?;
+        let mut proposal = build_registry_request("AcquireWorker", request.request.as_ref(), command)?;
+        // The label is added after the request's digest, so that replicas of earlier releases recognize a retry.
+        if let Command::AcquireWorker(acquire) | Command::AcquireWorkers { acquire, .. } = &mut proposal.command
+            && is_old_client
+            && acquire.job_labels.len() < LABELS_MAX
+        {
+            acquire.job_labels.insert(release::OLD_CLIENT_LABEL.into(), "true".into());
+        }
         let (pool, wanted, mut labels, holder, may_wait) =
             facts.expect("a valid proposal implies a valid acquire request");
 
