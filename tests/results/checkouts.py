@@ -105,6 +105,12 @@ class Checkout:
     def edit(self, random: Random) -> None:
         self.write(random.choice(SOURCES), unique_text(random, random.choice(["good", "good", "good", "bug"])))
 
+    def touch_random_file(self, random: Random) -> None:
+        name = random.choice([*SOURCES, "table"])
+        # Touching an ignored product would only make the local build wrong, because it is not sent.
+        if (self.top / name).exists() and (name in SOURCES or self.table_kind != "ignored"):
+            self.touch(name)
+
     def take_random_step(self, random: Random) -> None:
         """Do one thing that involves no worker. Git may refuse it, as it would for a developer."""
         steps = ["edit", "edit", "make", "make", "commit", "switch", "stash", "pop", "touch", "flags", "try"]
@@ -122,10 +128,7 @@ class Checkout:
             case "pop":
                 self.git("stash", "pop", may_fail=True)
             case "touch":
-                file = self.top / random.choice([*SOURCES, "table"])
-                # Touching an ignored product would only make the local build wrong, because it is not sent.
-                if file.exists() and (file.name in SOURCES or self.table_kind != "ignored"):
-                    self.touch(file.name)
+                self.touch_random_file(random)
             case "flags":
                 self.change_flags(*random.choice([["Makefile"], ["a.c", "b.c"]]))
             case "try":
