@@ -105,6 +105,27 @@ def test_failed_hook_is_named_and_its_pool_is_out_of_workers(new_cluster, browse
     assert not console.problems
 
 
+def test_low_disk_and_passed_checks_are_described_in_plain_words(new_cluster, browser):
+    cluster = new_cluster()
+    cluster.run("pool", "create", "small")
+    cluster.agent("s-1", pool="small")
+    cluster.run("run", "--pool", "small", "--wait-clean", "--", "true")
+    cluster.run("pool", "update", "small", "--set", "health.disk_free_bytes=900TiB")
+    cluster.run("worker", "resume", "small/s-1")
+    cluster.until("small/s-1", "MAINTENANCE")
+
+    console = browser.tab(cluster.console)
+    console.go("#/workers/small/s-1")
+    console.shows("wanted at least 900 TiB")
+    console.shows("fix it on the host")
+    console.shows("the job's directories")
+    console.go("#/cluster")
+    console.shows("Clocks agree")
+
+    console.close()
+    assert not console.problems
+
+
 def plain(worker):
     """Returns the effect of an operator action on a worker, without its actor and time."""
     cordon = {key: worker.get("cordon", {}).get(key) for key in ("reason", "then")}

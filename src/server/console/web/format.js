@@ -115,6 +115,17 @@ export function bytes(n) {
   return `${amount < 10 && i ? amount.toFixed(1) : Math.round(amount)} ${units[i]}`;
 }
 
+/**
+ * Shortens the byte counts of a missed threshold, such as "disk free bytes 1024, wanted at least 2048". The registry
+ * cannot do that itself, because the text is part of the replicated state.
+ * @param {string} evidence
+ */
+export const formatEvidence = (evidence) =>
+  evidence.replace(
+    / bytes (\d+), wanted at least (\d+)/g,
+    (_, measured, wanted) => ` ${bytes(measured)}, wanted at least ${bytes(wanted)}`,
+  );
+
 /** @param {string} name the resource name of a pool, or of a resource in it */
 export const poolId = (name) => name.split("/")[1] ?? "";
 /** @param {string} name the resource name of a worker, or of one of its returns */

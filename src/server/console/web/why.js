@@ -174,7 +174,7 @@ function explainMaintenance({ maintenance }, logTime, failures) {
     }.`;
     const todo = failures > 1
       ? `It has failed ${failures} times in the same way. Fix the problem on the host, then resume it.`
-      : "No action is needed. Resume it to retry immediately.";
+      : "If the cause does not go away by itself, fix it on the host. Resume it to retry immediately.";
     return { text, todo, verb: "resume" };
   }
   return { text: `${what} It waits for an operator.`, todo: "Resume it when the host is healthy.", verb: "resume" };

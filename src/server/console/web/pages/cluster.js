@@ -42,6 +42,7 @@ const CHECKS = {
   BACKUP_LATE: "Backups",
   OTHER_CLUSTER: "Addresses",
   CERTIFICATE_EXPIRES: "Certificates",
+  CLOCK_ODD: "Clocks agree",
   VOTER_COUNT: "Number of voters",
   UPGRADE_UNFINISHED: "One release",
   PLAIN_TEXT: "Connections encrypted",

@@ -6,6 +6,7 @@ import {
   capitalize,
   formatDuration,
   formatEnum,
+  formatEvidence,
   number,
   plural,
   resourceUrl,
@@ -173,7 +174,7 @@ function summary(ret, pool, id) {
     ),
     h("h1", {}, head),
     h("p", {}, why, text),
-    ret.evidence ? h("pre", { class: "evidence" }, h("code", {}, ret.evidence)) : null,
+    ret.evidence ? h("pre", { class: "evidence" }, h("code", {}, formatEvidence(ret.evidence))) : null,
     h("p", { class: "dim" }, job, job ? ", " : "", "began ", timestamp(ret.beganAt), ", ", since(ret.beganAt), " ago"),
   ];
 }

@@ -9,6 +9,7 @@ import {
   formatBriefDuration,
   formatDuration,
   formatEnum,
+  formatEvidence,
   formatLabels,
   formatResult,
   hostOf,
@@ -70,8 +71,9 @@ export function describeLeftovers(receipt) {
   const parts = [
     [sum(["stop", "strays"]), "process", "processes"],
     [sum(["mounts"]), "mount", "mounts"],
-    [sum(["files", "temp"]), "file", "files"],
   ].filter(([n]) => n).map(([n, one, many]) => plural(Number(n), String(one), String(many)));
+  // The number of files would mislead, because it includes those that the agent itself has created for the job.
+  if (sum(["files", "temp"])) parts.push("the job's directories");
   const left = steps.reduce((all, step) => all + Number(step.left ?? 0), 0);
   const removed = parts.join(", ");
 
@@ -136,7 +138,7 @@ function returnTable(returns) {
       h("td", { class: "num" }, formatDuration(seconds(ret.took))),
       h("td", {}, describeLeftovers(ret.receipt)),
     );
-  const titles = ["Began", "Job", "Result", "Took", "Found"].map((title) =>
+  const titles = ["Began", "Job", "Result", "Took", "Removed"].map((title) =>
     h("th", { scope: "col", class: title === "Took" ? "num" : null }, title)
   );
   const none = h("p", { class: "dim" }, "None is kept.");
@@ -285,7 +287,7 @@ function summary(worker, returns) {
       " ",
       epoch ? h("a", { href: jobUrl({ worker: worker.name, epoch }) }, "See the job") : null,
     ),
-    evidence ? h("pre", { class: "evidence" }, h("code", {}, evidence)) : null,
+    evidence ? h("pre", { class: "evidence" }, h("code", {}, formatEvidence(evidence))) : null,
     why.todo ? h("p", { class: "todo" }, why.todo) : null,
     actionButtons([worker], () => poolContextFor([worker]), why.verb),
   ];
