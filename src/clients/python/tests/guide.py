@@ -2,11 +2,14 @@
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+
+import pytest
 
 import remuda
 from remuda.v1.worker_pb2 import Worker
@@ -14,6 +17,13 @@ from remuda_testbed import Dev, Machine, until
 
 ROOT = Path(__file__).parents[4]
 GRPCURL = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "remuda/tools/grpcurl/bin"
+
+
+def require(*programs: str) -> None:
+    """Skip the test if one of the programs is missing, or fail it in CI."""
+    if missing := [program for program in programs if not shutil.which(program)]:
+        assert not os.environ.get("CI"), f"{missing} are missing"
+        pytest.skip(f"{missing} are missing: run `.ci/deps integration`")
 
 
 class Guide:

@@ -2,10 +2,11 @@
 
 import os
 import shutil
+import signal
 import subprocess
 
 import pytest
-from guide import GRPCURL, ROOT, GuideCluster
+from guide import GRPCURL, ROOT, GuideCluster, require
 
 from remuda.v1.job_pb2 import ListEndedJobsRequest, ListEndedJobsResponse
 from remuda.v1.worker_pb2 import Worker
@@ -38,15 +39,9 @@ exec bin/runner "$@"
 """
 
 
-def require(*programs):
-    if missing := [program for program in programs if not shutil.which(program)]:
-        assert not os.environ.get("CI"), f"{missing} are missing"
-        pytest.skip(f"{missing} are missing: run `.ci/deps integration`")
-
-
 @pytest.fixture
 def lab(executable, tmp_path):  # noqa: ARG001
-    require(str(GRPCURL / "grpcurl"), "jq", "fuser", "go", "protoc-gen-go-grpc")
+    require(str(GRPCURL / "grpcurl"), "jq", "fuser", "lsof", "go", "protoc-gen-go-grpc")
     subprocess.run([ROOT / "src/clients/go-example/build", tmp_path / "go-scheduler"], check=True)
 
     with GuideCluster("--secure", replicas=3, workers=0) as lab:
@@ -68,6 +63,10 @@ def test_guide(lab):
     assert "RESULT_ACCEPTED" in report
     assert "diskFreeBytes" in report
 
+    the_hook_kills_a_leftover_process(lab)
+    # Without the hook, the rest of the test shows that waiting for processes is enough to keep jobs apart.
+    lab.run("pool", "update", "linux", "--set", "cleaning.hooks={}")
+
     lab.file("job.sh", RECORDING_JOB)
     violations = lab.file("violations", "")
     lab.file("started", "")
@@ -77,6 +76,17 @@ def test_guide(lab):
     jobs_of_other_teams_are_ignored(lab)
     two_copies_survive_leftovers_and_a_bad_runner(lab)
     assert not violations.read_text()
+
+
+def the_hook_kills_a_leftover_process(lab):
+    with lab.scheduler.lease("linux", job="leftover", wait=60) as worker:
+        directory = lab.directory / "work" / worker.name.rpartition("/")[2]
+        directory.mkdir(exist_ok=True)
+        process = lab.enter_context(subprocess.Popen(["sleep", "600"], cwd=directory))
+        lab.callback(process.kill)
+
+    assert process.wait(60) == -signal.SIGKILL
+    lab.wait_for(worker.name, Worker.STATE_AVAILABLE)
 
 
 def start(lab, language, jobs):
