@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use super::assert_no_problems;
-use super::pages::{Page, PageFragment, read_pages, repo_root};
+use super::pages::{Page, PageFragment, files_with_extension, parse_page, read_pages, repo_root};
 
 /// Resolves a link to a path relative to the repository root and an anchor, which may be empty. Returns `None` for
 /// external links.
@@ -47,6 +47,60 @@ fn every_link_resolves() {
         }
     }
     assert_no_problems(&found);
+}
+
+/// The directories whose messages, alerts, manifests and comments may name a page of the manual.
+const DIRECTORIES_WITH_MENTIONS: [&str; 4] = ["src", "proto", "cluster", "packaging"];
+/// The extensions of the files that are searched there.
+const EXTENSIONS_WITH_MENTIONS: [&str; 8] = ["rs", "js", "py", "go", "proto", "yml", "toml", "service"];
+
+/// Returns each path in `text` that starts with `docs/` and names a Markdown page, with its anchor if it has one.
+fn mentioned_pages(text: &str) -> impl Iterator<Item = &str> {
+    let words = text.split(|character: char| !character.is_ascii_alphanumeric() && !"/.#-_".contains(character));
+    words.map(|word| word.trim_end_matches('.')).filter(|word| word.starts_with("docs/") && word.contains(".md"))
+}
+
+#[test]
+fn every_page_that_a_message_or_alert_names_exists() {
+    let root = repo_root();
+    let pages = read_pages();
+    let files = DIRECTORIES_WITH_MENTIONS.iter().flat_map(|directory| {
+        let directory = root.join(directory);
+        EXTENSIONS_WITH_MENTIONS.iter().flat_map(move |extension| files_with_extension(&directory, true, extension))
+    });
+
+    let mut found = Vec::new();
+    let mut seen = 0;
+    for file in files.filter(|file| !file.starts_with(root.join("src/cli/docs"))) {
+        let text = std::fs::read_to_string(&file).expect("a source can be read");
+        for mention in mentioned_pages(&text) {
+            seen += 1;
+            let (path, anchor) = mention.split_once('#').unwrap_or((mention, ""));
+            if !pages.iter().any(|page| page.path == path && (anchor.is_empty() || page.anchors.contains(anchor))) {
+                found.push(format!("{}: there is no {mention}", file.display()));
+            }
+        }
+    }
+    assert_no_problems(&found);
+    assert!(seen > 10, "only {seen} mentions were found");
+}
+
+#[test]
+fn every_limitation_is_linked_from_its_topic() {
+    const LIMITATIONS: &str = "docs/limitations.md";
+    let pages = read_pages();
+    let topics = pages
+        .iter()
+        .filter(|page| ["docs/guides/", "docs/operations/"].iter().any(|topic| page.path.starts_with(topic)));
+    let links = topics.flat_map(|page| page.links.iter().filter_map(|link| resolve_link(&page.path, &link.text)));
+    let linked: BTreeSet<String> = links.filter(|(path, _)| path == LIMITATIONS).map(|(_, anchor)| anchor).collect();
+
+    let page = pages.iter().find(|page| page.path == LIMITATIONS).expect("the page of limitations exists");
+    let entries = page.text.lines().filter(|line| line.starts_with("### ")).collect::<Vec<_>>().join("\n");
+    let entries = parse_page(LIMITATIONS.into(), entries).anchors;
+    let unlinked = entries.difference(&linked).map(|anchor| format!("no guide links to {LIMITATIONS}#{anchor}"));
+    assert_no_problems(&unlinked.collect::<Vec<_>>());
+    assert!(!entries.is_empty(), "no limitation was found");
 }
 
 #[test]

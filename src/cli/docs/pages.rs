@@ -81,7 +81,7 @@ fn read_page(root: &Path, path: &Path) -> Page {
     parse_page(path, text)
 }
 
-fn parse_page(path: String, text: String) -> Page {
+pub(super) fn parse_page(path: String, text: String) -> Page {
     let mut page = Page { path, ..Default::default() };
     let mut block = None::<(String, PageFragment)>;
     let mut heading = None::<String>;
