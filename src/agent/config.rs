@@ -329,6 +329,7 @@ remuda_daemon::settings! {
         job_cpus: Option<u32> = CPU_COUNT_RANGE, Unset::Allowed;
         /// Paths of this worker's devices, such as /dev/nvidia0. The agent's other workers cannot open them, and this
         /// worker goes to Maintenance if one is missing. With `count`, each worker gets an equal part of the list.
+        /// GPUs are experimental, because no real one has been tried.
         #[serde(default)]
         devices: Vec<String> = DEVICES_VALUE_FORMAT, Unset::Allowed;
     }

@@ -103,6 +103,10 @@ Signals are forwarded to the job, which then has 5 seconds to exit, \
 or the pool's lease.stop_grace if that is longer. A second
 Ctrl-C returns the worker immediately, and the job keeps the rest of that time.
 
+With -t, every key goes to the job, so press Enter and type `~.` to end one that does not respond. \
+The end of the main process hangs up
+the terminal, so a script must wait for filters such as `tee`. Ctrl-Z without -t suspends the renewal of the lease.
+
 A job can run for at most the pool's lease.max, 24 hours by default. \
 A warning is printed a few minutes before that limit.
 
@@ -162,10 +166,29 @@ If you hold only one worker, `renew` and `return` need neither its name nor a le
 Examples:
   remuda acquire
   remuda exec . -- make test
-  remuda return
+  remuda return";
 
-In scripts, pass a command to hold the worker for as long as that command runs. \
-`acquire` then exits with the command's status:
+const ACQUIRE_HELP_FOOTER: &str = "\
+If you hold only one worker, `renew` and `return` need neither its name nor a lease file. \
+In scripts, pass CMD to hold the worker for as
+long as that command runs. `acquire` then exits with the command's status.
+
+CMD gets its own lease file in REMUDA_LEASE. To give the worker back early, it must use `remuda return`, \
+because any other return
+counts as a lost lease. With --count, REMUDA_WORKER_COUNT is the number of workers, \
+variables such as REMUDA_2_WORKER and
+REMUDA_2_LEASE describe each, and losing any of the leases ends CMD.
+
+If the lease is lost, the processes of CMD receive SIGTERM, and SIGKILL five seconds later. \
+On a lease-only worker, its background
+processes are also stopped 10 seconds after it exits, except for daemons. \
+Remuda cannot stop the processes of other users, nor
+orphaned ones on systems other than Linux. To stop CMD from another program, send SIGTERM to `remuda`.
+
+Examples:
+  remuda acquire
+  remuda exec . -- make test
+  remuda return
   remuda acquire -- ./release.sh";
 
 const COMPLETIONS_HELP_FOOTER: &str = "\
@@ -260,7 +283,7 @@ pub(crate) enum Command {
     #[command(after_help = CP_HELP_FOOTER)]
     Cp(CopyArgs),
     /// Lease a worker and save the lease to a file, so that you can renew and return it later
-    #[command(after_help = LEASE_HELP_FOOTER)]
+    #[command(after_help = ACQUIRE_HELP_FOOTER)]
     Acquire(AcquireArgs),
     /// Renew a lease once to postpone its expiry
     #[command(after_help = LEASE_HELP_FOOTER)]
@@ -279,7 +302,7 @@ pub(crate) enum Command {
     Stop(StopArgs),
     /// Download the files that a finished `remuda run --detach --fetch` job collected
     Fetch(FetchResultsArgs),
-    /// Run Gitea, GitHub, Buildkite or GitLab CI jobs, each on its own worker
+    /// Run Gitea, GitHub, Buildkite or GitLab CI jobs, each on its own worker (experimental)
     #[command(subcommand, after_help = runners::RUNNERS_HELP_FOOTER)]
     Runners(Box<RunnersCommand>),
     /// Create, change and inspect pools, which are groups of workers with shared settings
@@ -288,7 +311,7 @@ pub(crate) enum Command {
     /// Inspect workers, take them out of service and put them back
     #[command(subcommand)]
     Worker(WorkerCommand),
-    /// Add and remove a pool's hosts as demand changes, and replace those that are worn out
+    /// Add and remove a pool's hosts as demand changes, and replace those that are worn out (experimental)
     #[command(subcommand)]
     Hosts(HostsCommand),
     /// Print the state changes of workers and pools, one event per line

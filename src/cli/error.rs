@@ -49,8 +49,8 @@ pub(crate) const EXIT_INTERRUPTED: u8 = 130;
 pub(crate) enum Failure {
     /// A call to the cluster or an agent failed.
     Call(Error),
-    /// The client could not be built from the given endpoints, CA and token.
-    ClientSetup { error: Error, hint: String },
+    /// A call or the client's setup failed, and `hint` is more specific than the usual advice for the error's reason.
+    Hinted { error: Error, hint: String },
     /// Returning a worker failed, or the worker did not come back clean.
     Return(WorkerReturnError),
     /// The command line is invalid.
@@ -96,7 +96,7 @@ impl Failure {
     /// Returns the exit status for this failure.
     pub(crate) fn status(&self) -> u8 {
         match self {
-            Self::Call(error) | Self::ClientSetup { error, .. } => exit_status_for_call(error),
+            Self::Call(error) | Self::Hinted { error, .. } => exit_status_for_call(error),
             Self::Return(error) => match error {
                 WorkerReturnError::NotHeld { .. } | WorkerReturnError::Stale(_) => EXIT_CONFLICT,
                 WorkerReturnError::Maintenance { .. } | WorkerReturnError::Lost { .. } => EXIT_UNHEALTHY,
@@ -120,7 +120,7 @@ impl Failure {
     pub(crate) fn reason(&self) -> Option<&str> {
         match self {
             Self::Call(error)
-            | Self::ClientSetup { error, .. }
+            | Self::Hinted { error, .. }
             | Self::Return(
                 WorkerReturnError::Stale(error)
                 | WorkerReturnError::Refused(error)
@@ -139,7 +139,7 @@ impl Failure {
             Self::Call(error) | Self::Return(WorkerReturnError::Stale(error) | WorkerReturnError::Refused(error)) => {
                 error.message().to_owned()
             }
-            Self::ClientSetup { error, .. } => error.message().to_owned(),
+            Self::Hinted { error, .. } => error.message().to_owned(),
             Self::Return(error) => error.to_string(),
             Self::Usage(message)
             | Self::NewCluster { message, .. }
@@ -192,7 +192,7 @@ impl Failure {
                 print_note(format_args!("hint: `remuda explain {reason}` explains what to do"));
                 print_note(format_args!("reason: {reason}"));
             }
-            Self::ClientSetup { error, hint } => {
+            Self::Hinted { error, hint } => {
                 print_note(format_args!("hint: {hint}"));
                 print_note(format_args!("reason: {}", error.reason()));
             }

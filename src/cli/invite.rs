@@ -289,7 +289,7 @@ fn explain_rejection(invite: &Login, error: Error) -> Failure {
     };
     let message = format!("{problem}: {}", error.message());
     let error = Error::local(error.reason(), error.code(), remuda_client::Outcome::Absent, message);
-    Failure::ClientSetup { error, hint: hint.to_owned() }
+    Failure::Hinted { error, hint: hint.to_owned() }
 }
 
 #[cfg(test)]

@@ -21,6 +21,12 @@
 //! | replica to replica | a certificate with the name that all replicas share | the same |
 //! | lease holder to an agent | a self-signed certificate whose fingerprint is in the lease | nothing |
 //!
+//! The shared name proves that a replica belongs to the cluster, but not which one it is, so a replica can have any
+//! address. The receiver learns that from the cluster, replica and store ids in each request.
+//!
+//! This crate replaces tonic's TLS support for two reasons. Tonic never reloads certificates, and it reports a rejected
+//! certificate in a way that leaves the client unsure whether its call took effect.
+//!
 //! This crate does not handle authorization or read settings.
 //!
 //! # Invariants

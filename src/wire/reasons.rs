@@ -286,8 +286,8 @@ reasons! {
     ROOT_UNAVAILABLE FailedPrecondition Absent 0
         "The lease cannot get the requested root: its pool has no fresh roots, its root is already chosen, or creating \
          it failed."
-        "If the root could not be created, run the job again: a worker that is at fault leaves service. Otherwise use \
-         a pool with fresh roots, and request the root once, before the lease's first command."
+        "Use a pool that sets `root.from` or `root.image`, and request the root once, before the lease's first \
+         command. If creating the root failed, run the job again: a worker that is at fault leaves service."
     ROOT_NOT_READY FailedPrecondition Absent 0
         "An image or network setting was requested for this lease, and that root is still being prepared or has failed."
         "Wait until the request for the root has succeeded, or return the worker."

@@ -132,7 +132,7 @@ impl Context {
         let builder = self.client_builder(&self.endpoints)?;
         self.replicas_file.iter().fold(builder, ClientBuilder::replicas_file).build().map_err(|error| {
             let hint = self.client_setup_hint(error.message());
-            Failure::ClientSetup { error, hint }
+            Failure::Hinted { error, hint }
         })
     }
 

@@ -9,6 +9,8 @@ use remuda_wire::convert::limits::SESSION_WORKERS_MAX;
 use crate::args::value_parsers;
 
 const SERVE_HELP_FOOTER: &str = "\
+Managed hosts are experimental: they have not been tested with a real cloud. See docs/maturity.md.
+
 The provider is a program that creates, lists and deletes machines. \
 It speaks the external provider protocol of GARM, version 0.1.0,
 and gets its credentials from its configuration file or from this command's environment. \

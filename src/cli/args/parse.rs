@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, CommandFactory as _};
 use remuda_daemon::escape;
 
@@ -30,7 +31,25 @@ pub(crate) fn parse() -> Result<Cli, ExitCode> {
     let mut command = ignore_empty_env(help::adapt_help_to_args(Cli::command(), &argv));
     let matches = match_arguments(&mut command, &argv);
     let cli = matches.and_then(|matches| Cli::from_matches(&matches).map_err(|error| error.format(&mut command)));
-    cli.map_err(|error| report_clap_error(&error))
+    cli.map_err(|error| report_clap_error(&add_tip(error, &argv)))
+}
+
+/// Adds a tip to the error for two common mistakes: `remuda run` without `--`, and `remuda status`.
+fn add_tip(mut error: clap::Error, argv: &[OsString]) -> clap::Error {
+    let has_word = |wanted: &str| argv.iter().any(|word| word == wanted);
+    let tip = match (error.kind(), subcommand_name(argv.iter().cloned()).as_deref()) {
+        (ErrorKind::UnknownArgument | ErrorKind::MissingRequiredArgument, Some("run")) if !has_word("--") => {
+            "put `--` before the command, as in `remuda run -- echo hello`"
+        }
+        (ErrorKind::InvalidSubcommand, None) if has_word("status") => {
+            error.remove(ContextKind::SuggestedSubcommand);
+            "`remuda cluster status` shows the replicas, and `remuda needs` shows whether the pools can run jobs"
+        }
+        _ => return error,
+    };
+
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    error
 }
 
 fn match_arguments(command: &mut clap::Command, argv: &[OsString]) -> Result<ArgMatches, clap::Error> {
@@ -78,10 +97,14 @@ fn report_clap_error(error: &clap::Error) -> ExitCode {
 /// Returns `true` if the command line, valid or not, names a subcommand that exits with the status of the command it
 /// runs.
 fn forwards_exit_status(args: impl Iterator<Item = OsString>) -> bool {
+    subcommand_name(args).is_some_and(|name| STATUS_FORWARDING_COMMANDS.contains(&name.as_str()))
+}
+
+/// Returns the top-level subcommand that the command line names, even if the line is invalid.
+fn subcommand_name(args: impl Iterator<Item = OsString>) -> Option<String> {
     let command = Cli::command();
     let mut argv = args.skip(1).take_while(|word| word != "--").filter_map(|word| word.into_string().ok());
-    let word = argv.find(|word| command.find_subcommand(word).is_some());
-    word.is_some_and(|word| STATUS_FORWARDING_COMMANDS.contains(&word.as_str()))
+    argv.find(|word| command.find_subcommand(word).is_some())
 }
 
 #[cfg(test)]

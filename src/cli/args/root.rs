@@ -9,7 +9,8 @@ use crate::error::Failure;
 // This is not a doc comment, because clap would use it as the command's description.
 #[derive(Debug, Default, Args)]
 pub(crate) struct RootArgs {
-    /// Container image to run the job in, such as python:3.12. The pool's root.allowed_images setting must admit it
+    /// Container image to run the job in, such as python:3.12. The pool's root.allowed_images setting must admit it.
+    /// Hosted registries such as Docker Hub are experimental
     #[arg(long, value_name = "IMAGE")]
     pub(crate) image: Option<ImageName>,
     /// Pull the image with the login that `docker login` or `podman login` has stored on this machine. The worker's

@@ -9,6 +9,8 @@ use clap::{Args, Subcommand, ValueEnum, ValueHint};
 use crate::args::{RootArgs, value_parsers};
 
 pub(super) const RUNNERS_HELP_FOOTER: &str = "\
+CI runners are experimental: most CI servers and runners are only simulated in the tests. See docs/maturity.md.
+
 This command leases a worker for each job queued in the CI system, \
 starts that system's own runner on it for a single job, and
 then returns the worker. It runs until you stop it. \
@@ -25,6 +27,17 @@ Exit status: 10 if a problem would prevent runners from working, otherwise 0.
 
 Example:
   remuda runners check gitea https://git.example/web --gitea-token-file token --software ./gitea-runner";
+
+const COMMAND_HELP_FOOTER: &str = "\
+The --stop-signal is sent once, to the outermost processes of CMD that handle it, \
+or to its whole process group if none does. In a wrapper
+script, start the runner with `exec`, and use `set -e` so that the script ends if the signal kills a setup command. \
+A script that traps the
+signal, or has an EXIT trap in Bash, must forward it. Shells always catch INT. With `timeout`, pass --foreground.
+
+If CMD is `gitlab-runner run-single` itself, Remuda also verifies its token, \
+takes each job's result from its log, and fails jobs that
+specify an image, unless you set your own pre-build script. Its `cache:` archives are kept only with a job key.";
 
 /// The largest number of runners that a flag accepts.
 const MAX_RUNNERS: u64 = 10_000;
@@ -49,6 +62,7 @@ pub(crate) enum CiSystemCommand {
     /// Run the jobs in a Buildkite queue
     Buildkite(BuildkiteArgs),
     /// Use any runner that waits for one job, runs it and exits
+    #[command(after_help = COMMAND_HELP_FOOTER)]
     Command(CustomRunnerArgs),
 }
 

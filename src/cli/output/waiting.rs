@@ -89,12 +89,29 @@ pub(crate) async fn acquire_with_status<T>(
         return Err(Error::local(error.reason(), error.code(), error.outcome(), message).into());
     }
 
-    let Ok(Some(why)) =
+    let Ok(Some(Explanation { why, hint })) =
         timeout(limits::EXPLANATION_FETCH_TIMEOUT, explain_failed_acquire(client, request, count, &error)).await
     else {
         return Err(error.into());
     };
-    Err(Error::local(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message())).into())
+    let error = Error::local(error.reason(), error.code(), error.outcome(), format!("{}: {why}", error.message()));
+    Err(match hint {
+        Some(hint) => Failure::Hinted { error, hint: hint.to_owned() },
+        None => error.into(),
+    })
+}
+
+/// The reason why an acquire failed.
+struct Explanation {
+    why: String,
+    /// Advice to give instead of the usual one, which is to wait longer.
+    hint: Option<&'static str>,
+}
+
+impl From<String> for Explanation {
+    fn from(why: String) -> Self {
+        Self { why, hint: None }
+    }
 }
 
 /// Keeps a status line updated with the job's position in the queue. Never returns.
@@ -179,21 +196,21 @@ async fn first_page_of_workers(
 }
 
 /// Returns an explanation for a failed acquire, if one can be found.
-async fn explain_failed_acquire(client: &Client, request: &Acquire, count: u32, error: &Error) -> Option<String> {
+async fn explain_failed_acquire(client: &Client, request: &Acquire, count: u32, error: &Error) -> Option<Explanation> {
     if error.is(POOL_NOT_FOUND.name) {
-        return names::missing_pool_hint(client, requested_pool(request)).await;
+        return names::missing_pool_hint(client, requested_pool(request)).await.map(Into::into);
     }
     if !error.is(reason::NO_AVAILABLE_WORKER) || error.fact("limit").is_some() {
         return None;
     }
 
     if let Some(why) = explain_blocking_limit(client, request).await {
-        return Some(why);
+        return Some(why.into());
     }
     if request.pool.contains("/workers/") {
         return match client.request(GetWorkerRequest { name: request.pool.clone(), ..Default::default() }).await {
-            Ok(answer) => answer.worker.as_ref().and_then(explain_unavailable_worker),
-            Err(error) => (error.code() == Code::NotFound).then(|| "there is no worker of that name".to_owned()),
+            Ok(answer) => answer.worker.as_ref().and_then(explain_unavailable_worker).map(Into::into),
+            Err(error) => (error.code() == Code::NotFound).then(|| "there is no worker of that name".to_owned().into()),
         };
     }
 
@@ -211,14 +228,20 @@ async fn explain_failed_acquire(client: &Client, request: &Acquire, count: u32, 
 
     // Only the cluster knows whether free workers are reserved for another job.
     if let Some(why) = error.fact(WHY_FACT).filter(|_| fits.available > 0) {
-        return Some(why.to_owned());
+        return Some(why.to_owned().into());
     }
 
     let pool = request.pool.clone();
     let selector = request.selector.clone();
     let stuck = fits.available + fits.busy + fits.cleaning < count;
     let waiter = Waiter { pool, selector, count, fits: Some(fits), stuck, ..Default::default() };
-    if is_complete { Some(explain_wait_with_labels(client, &waiter).await) } else { None }
+    if !is_complete {
+        return None;
+    }
+
+    let matches_nothing = !request.selector.is_empty() && total_workers(&fits) == 0;
+    let hint = matches_nothing.then_some("check --selector, or add a worker that has these labels");
+    Some(Explanation { why: explain_wait_with_labels(client, &waiter).await, hint })
 }
 
 /// Describes the pool limit that blocks a job, if there is one. Such a job waits even when workers are free.

@@ -95,7 +95,7 @@ pub(crate) async fn find_lease(
             .pop()
             .map(|candidate| (candidate.path, candidate.key))
             .expect("the list has exactly one candidate")),
-        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| no_lease_for_worker_error(worker))),
+        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| no_lease_for_worker_error(worker, purpose))),
         (0, None) => Err(no_lease_held_error()),
         (_, Some(worker)) => {
             Err(Failure::usage(format!("several pools have a worker {worker}; name it as POOL/WORKER")))
@@ -256,9 +256,13 @@ fn unverified_lease_error(lease: &StoredLease, error: &Error) -> Failure {
     Error::local(error.reason(), error.code(), Outcome::Absent, message).into()
 }
 
-fn no_lease_for_worker_error(worker: &str) -> Failure {
+fn no_lease_for_worker_error(worker: &str, purpose: LeaseLookupPurpose) -> Failure {
     let why = missing_file_hint("only the user who leased the worker with `remuda run` or `remuda acquire` has one");
-    Failure::NotFound(format!("no lease file for {worker}: {why}"))
+    let alternative = match purpose {
+        LeaseLookupPurpose::Work => "",
+        LeaseLookupPurpose::Holder => ". Without it, pass --job with the name that `remuda jobs` shows",
+    };
+    Failure::NotFound(format!("no lease file for {worker}: {why}{alternative}"))
 }
 
 fn no_lease_held_error() -> Failure {

@@ -160,7 +160,7 @@ fn explain_failure(error: Error, is_local: bool) -> Failure {
     if is_local && (error.is(reason::UNREACHABLE) || error.is(reason::DEADLINE_PASSED)) {
         let hint = "a new cluster starts only when all its replicas have joined and can reach each other's peer ports; \
                     `journalctl -u remuda-server` shows what this one is waiting for";
-        return Failure::ClientSetup { error, hint: hint.to_owned() };
+        return Failure::Hinted { error, hint: hint.to_owned() };
     }
     error.into()
 }

@@ -250,7 +250,7 @@ async fn verify_join_invite(invite: &Login) -> Result<Account, Failure> {
         let message = "the invite has already been used by as many hosts as it allows";
         let hint = "ask an admin for a new one from `remuda account create NAME --role join --invite`".to_owned();
         let error = Error::local(JOIN_SPENT.name, JOIN_SPENT.code, Outcome::Absent, message);
-        return Err(Failure::ClientSetup { error, hint });
+        return Err(Failure::Hinted { error, hint });
     }
     Ok(account)
 }
