@@ -37,13 +37,14 @@ mod limits {
     /// The interval between keep-alive pings on an agent's connection to a replica. The replica sends progress messages
     /// on the agent's stream more often than this, so a healthy connection needs no pings.
     pub(super) const RARE_PING_INTERVAL: Duration = Duration::from_secs(8);
-    /// How long a connection through a load balancer may report `NO_LEADER` before it is replaced. An ordinary election
-    /// ends sooner, and must cause no reconnection, because the balancer might choose the leader that has just failed.
-    pub(super) const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
-    /// The number of replacements in a row that are discarded at their first `NO_LEADER`, because the balancer may have
+    /// How long a connection through a load balancer may lead to an unavailable replica before it is replaced. An
+    /// ordinary election ends sooner, and must cause no reconnection, because the balancer might choose the leader that
+    /// has just failed.
+    pub(super) const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(3);
+    /// The number of replacements in a row that are discarded at their first such error, because the balancer may have
     /// chosen the same replica again. Later ones get the timeout, so that clients do not keep reconnecting while the
     /// whole cluster is down.
-    pub(super) const QUICK_REPLACEMENTS: u32 = 3;
+    pub(super) const QUICK_REPLACEMENTS: u32 = 5;
     /// The maximum number of connections to one replica for each kind of call. Further calls share these connections.
     pub(super) const MAX_CONNECTIONS: usize = 8;
     /// The number of concurrent calls on a connection at which the client opens another connection. It is slightly
@@ -89,8 +90,8 @@ struct Connection {
     calls: Arc<CallCounter>,
     /// The task that closes the idle channel. It also finishes when the runtime that drives the connection shuts down.
     closer: AbortOnDropHandle<()>,
-    /// The time of the first `NO_LEADER` error since a call of this kind last succeeded.
-    leaderless_since: Option<Instant>,
+    /// The time at which the replica was first unavailable since a call of this kind last succeeded.
+    unavailable_since: Option<Instant>,
 }
 
 /// All connections to one replica.
@@ -103,6 +104,7 @@ pub(crate) struct ReplicaConnections {
     others: Vec<Connection>,
     /// For each [`Purpose`], how often its connections have been replaced since such a call last succeeded.
     replacements: [u32; 4],
+    generation: u64,
     /// Whether the connections for [`Purpose::Other`] send keep-alive pings at the longer
     /// [`limits::RARE_PING_INTERVAL`].
     pings_rarely: bool,
@@ -119,6 +121,7 @@ impl ReplicaConnections {
             watches: no_connections(),
             others: no_connections(),
             replacements: [0; 4],
+            generation: 0,
             pings_rarely: false,
         }
     }
@@ -141,29 +144,41 @@ impl ReplicaConnections {
         route.connect()
     }
 
-    /// Records a `NO_LEADER` error, and discards the connections for `purpose` that have had no leader for too long.
-    /// Calls that are in flight on them continue.
-    pub(crate) fn record_no_leader(&mut self, purpose: Purpose, now: Instant) {
-        let replacements = self.replacements[purpose as usize];
-        let is_quick = (1..=limits::QUICK_REPLACEMENTS).contains(&replacements);
-        let timeout = if is_quick { Duration::ZERO } else { limits::LEADERLESS_TIMEOUT };
-
-        let connections = self.for_purpose(purpose);
-        let count = connections.len();
-        connections.retain_mut(|connection| {
-            let since = *connection.leaderless_since.get_or_insert(now);
-            now.saturating_duration_since(since) < timeout
+    /// Records that a replica was unavailable for a call, and says that it has been so for `reported`. Discards the
+    /// connections for `purpose` if that has lasted too long.
+    pub(crate) fn record_unavailable(&mut self, purpose: Purpose, reported: Duration, now: Instant) {
+        let is_hopeless = match self.replacements[purpose as usize] {
+            0 => reported >= limits::UNAVAILABLE_TIMEOUT,
+            replacements => replacements <= limits::QUICK_REPLACEMENTS,
+        };
+        let has_timed_out = self.for_purpose(purpose).iter_mut().any(|connection| {
+            let since = *connection.unavailable_since.get_or_insert(now);
+            now.saturating_duration_since(since) >= limits::UNAVAILABLE_TIMEOUT
         });
-        if connections.len() < count {
-            self.replacements[purpose as usize] = replacements.saturating_add(1);
+
+        if (is_hopeless || has_timed_out) && self.discard(purpose) {
+            self.replacements[purpose as usize] = self.replacements[purpose as usize].saturating_add(1);
         }
+    }
+
+    /// Makes the next call for `purpose` open a new connection. Calls that are in flight continue. Returns `false` if
+    /// no connection was open.
+    pub(crate) fn discard(&mut self, purpose: Purpose) -> bool {
+        let was_open = !std::mem::take(self.for_purpose(purpose)).is_empty();
+        self.generation += u64::from(was_open);
+        was_open
+    }
+
+    /// Returns a number that changes whenever connections are discarded. It is 0 until that first happens.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation
     }
 
     /// Records that the connections for `purpose` lead to a replica that is in contact with a leader.
     pub(crate) fn record_leader_contact(&mut self, purpose: Purpose) {
         self.replacements[purpose as usize] = 0;
         for connection in self.for_purpose(purpose) {
-            connection.leaderless_since = None;
+            connection.unavailable_since = None;
         }
     }
 
@@ -225,7 +240,7 @@ impl Connection {
                 }
             }
         });
-        Self { channel, calls, closer: AbortOnDropHandle::new(closer), leaderless_since: None }
+        Self { channel, calls, closer: AbortOnDropHandle::new(closer), unavailable_since: None }
     }
 
     /// Postpones the closing of the connection. Returns `false` if it is already closed.
@@ -304,17 +319,17 @@ mod tests {
         let mut connections = no_connections();
         let _calls = [Purpose::Lease, Purpose::Other].map(|purpose| connections.least_loaded(purpose));
         let start = Instant::now();
-        let timeout = limits::LEADERLESS_TIMEOUT;
+        let timeout = limits::UNAVAILABLE_TIMEOUT;
 
-        connections.record_no_leader(Purpose::Lease, start);
-        connections.record_no_leader(Purpose::Lease, start + timeout / 2);
+        connections.record_unavailable(Purpose::Lease, Duration::ZERO, start);
+        connections.record_unavailable(Purpose::Lease, Duration::ZERO, start + timeout / 2);
         connections.record_leader_contact(Purpose::Lease);
-        connections.record_no_leader(Purpose::Lease, start + timeout);
+        connections.record_unavailable(Purpose::Lease, Duration::ZERO, start + timeout);
         assert_eq!(connections.leases.len(), 1, "these were two short elections");
 
         // The other connection may lead to a different replica.
         connections.record_leader_contact(Purpose::Other);
-        connections.record_no_leader(Purpose::Lease, start + timeout * 2);
+        connections.record_unavailable(Purpose::Lease, Duration::ZERO, start + timeout * 2);
         assert_eq!((connections.leases.len(), connections.others.len()), (0, 1));
     }
 
@@ -322,19 +337,30 @@ mod tests {
     async fn only_the_first_few_replacements_are_discarded_at_once() {
         fn is_discarded_after_an_error(connections: &mut ReplicaConnections, now: Instant) -> bool {
             let _call = connections.least_loaded(Purpose::Lease);
-            connections.record_no_leader(Purpose::Lease, now);
+            connections.record_unavailable(Purpose::Lease, Duration::ZERO, now);
             connections.leases.is_empty()
         }
 
         let mut connections = no_connections();
         let start = Instant::now();
-        let later = start + limits::LEADERLESS_TIMEOUT;
+        let later = start + limits::UNAVAILABLE_TIMEOUT;
         for _ in 0..2 {
-            let times = [start, later, later, later, later, later];
+            let times = [start, later, later, later, later, later, later, later];
             let discarded = times.map(|now| is_discarded_after_an_error(&mut connections, now));
-            assert_eq!(discarded, [false, true, true, true, true, false]);
+            assert_eq!(discarded, [false, true, true, true, true, true, true, false]);
             connections.record_leader_contact(Purpose::Lease);
         }
+    }
+
+    #[tokio::test]
+    async fn leaves_a_long_isolated_replica_at_once_but_not_in_an_endless_loop() {
+        let mut connections = no_connections();
+        let now = Instant::now();
+        for _ in 0..20 {
+            let _call = connections.least_loaded(Purpose::Lease);
+            connections.record_unavailable(Purpose::Lease, limits::UNAVAILABLE_TIMEOUT, now);
+        }
+        assert_eq!(connections.generation(), u64::from(limits::QUICK_REPLACEMENTS) + 1);
     }
 
     #[test]

@@ -279,6 +279,11 @@ impl Error {
         }
     }
 
+    /// Returns `true` if the error describes the condition of one replica, so that another may serve the call.
+    pub(crate) fn is_about_one_replica(&self) -> bool {
+        reasons::find(self.reason()).is_some_and(|reason| reason.scope == reasons::Scope::Replica)
+    }
+
     /// Returns `true` if the cluster rejected the access token itself, because its account was removed or has expired.
     pub(crate) fn is_token_rejected(&self) -> bool {
         self.is(reasons::TOKEN_UNKNOWN.name) || self.is(reasons::TOKEN_EXPIRED.name)

@@ -75,11 +75,17 @@ pub trait Calls: Send + Sync + 'static {
         Self: Sized;
 }
 
-/// Maps a replica's URL to the time at which its stream was opened, the access token that was used, and the stream.
-type PipesByUrl<C> = HashMap<String, (Instant, Option<TokenHeader>, Arc<Pipe<C>>)>;
+/// A stream in the cache, and the circumstances in which it was opened.
+struct CachedPipe<C: Calls> {
+    opened_at: Instant,
+    token: Option<TokenHeader>,
+    /// The generation of the endpoint's connections, which changes when they are replaced.
+    generation: u64,
+    pipe: Arc<Pipe<C>>,
+}
 
 /// A cache of open streams of one kind, keyed by the replica's URL.
-pub struct Pipes<C: Calls>(Mutex<PipesByUrl<C>>);
+pub struct Pipes<C: Calls>(Mutex<HashMap<String, CachedPipe<C>>>);
 
 impl<C: Calls> Default for Pipes<C> {
     fn default() -> Self {
@@ -99,23 +105,34 @@ impl<C: Calls> Pipes<C> {
         channel: &Channel,
         hear: impl FnOnce() -> Box<dyn Fn(&ResponseHeader) + Send>,
     ) -> Option<Arc<Pipe<C>>> {
-        self.get_or_open(url, || Some(Pipe::open(channel.clone(), hear())))
+        self.get_or_open(url, 0, || Some(Pipe::open(channel.clone(), hear())))
     }
 
     /// Returns the stream to the replica at `url`. Calls `open` to create one unless one is already open with the
-    /// current access token. Returns `None` if the replica does not support streams or `open` returns `None`.
-    pub(crate) fn get_or_open(&self, url: &str, open: impl FnOnce() -> Option<Pipe<C>>) -> Option<Arc<Pipe<C>>> {
+    /// current access token and `generation`. Returns `None` if the replica does not support streams or `open` returns
+    /// `None`.
+    pub(crate) fn get_or_open(
+        &self,
+        url: &str,
+        generation: u64,
+        open: impl FnOnce() -> Option<Pipe<C>>,
+    ) -> Option<Arc<Pipe<C>>> {
         let mut pipes = self.0.lock();
         let token = task_token();
-        if let Some((since, opened_with, pipe)) = pipes.get(url) {
-            match pipe.state() {
-                StreamState::Open if *opened_with == token => return Some(Arc::clone(pipe)),
-                StreamState::Unserved if since.elapsed() < limits::STREAM_SUPPORT_RECHECK_INTERVAL => return None,
+        if let Some(cached) = pipes.get(url) {
+            let is_recent = || cached.opened_at.elapsed() < limits::STREAM_SUPPORT_RECHECK_INTERVAL;
+            match cached.pipe.state() {
+                StreamState::Open if cached.token == token && cached.generation == generation => {
+                    return Some(Arc::clone(&cached.pipe));
+                }
+                StreamState::Unserved if is_recent() => return None,
                 StreamState::Open | StreamState::Unserved | StreamState::Ended => {}
             }
         }
+
         let pipe = Arc::new(open()?);
-        pipes.insert(url.to_owned(), (Instant::now(), token, Arc::clone(&pipe)));
+        let cached = CachedPipe { opened_at: Instant::now(), token, generation, pipe: Arc::clone(&pipe) };
+        pipes.insert(url.to_owned(), cached);
         Some(pipe)
     }
 }

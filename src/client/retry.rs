@@ -2,12 +2,13 @@
 //!
 //! Every call is safe to send twice: reads have no effect, writes carry a request id, and renewals and reports are
 //! fenced by the token that they carry. Any transport failure is therefore retried, first at each of the other
-//! endpoints and then again after a delay (see `RetryRoundBackoff`). A replica's decision, such as a refusal or an
-//! invalid field, is final.
+//! endpoints and then again after a delay (see `RetryRoundBackoff`). An error about the request, such as an invalid
+//! field, is final. An error about one replica never is, as [`reasons::Scope`] describes.
 //!
 //! ```text
 //!   send ──response────────────────────────────> done
-//!    │└────a decision: NOT_FOUND, STALE_LEASE ──> error
+//!    │ │└──a decision: NOT_FOUND, STALE_LEASE ──> error
+//!    │ └───one replica's refusal: DISK_LOW ─────> next endpoint or new connection ──none left──> error
 //!    └─────UNAVAILABLE, timeout, broken stream ─> next endpoint ──none left──> delay ──> all again
 //! ```
 //!
@@ -51,13 +52,13 @@ mod limits {
     /// The extra time allowed for a call that the replica holds open, such as a waiting acquire, on top of the
     /// requested wait. It covers a round trip and one leader election.
     pub(super) const LONG_POLL_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
+    /// The number of new connections that one call opens through load balancers before it concludes that all replicas
+    /// refuse it. A balancer that chooses at random has then almost certainly tried each of three replicas.
+    pub(super) const MAX_RECONNECTIONS: u32 = 12;
 }
 
 /// The log target of the warnings that a call is being retried because of one of the cluster's limits.
 pub(crate) const LIMITS_LOG_TARGET: &str = "remuda_client::limits";
-/// The reason with which a replica that is low on disk space refuses writes that grow the state. Other replicas may
-/// still have space.
-const DISK_LOW: &str = reasons::DISK_LOW.name;
 /// The reason with which an older replica refuses a call that it does not support. During an upgrade, other replicas
 /// may support it.
 const UNKNOWN_METHOD: &str = reasons::UNKNOWN_METHOD.name;
@@ -66,7 +67,7 @@ const UNKNOWN_METHOD: &str = reasons::UNKNOWN_METHOD.name;
 /// may still do so.
 const UNKNOWN_OUTCOME_REASONS: [&str; 11] = [
     reason::REQUEST_TOO_OLD,
-    DISK_LOW,
+    reasons::DISK_LOW.name,
     UNKNOWN_METHOD,
     reasons::AGENT_NOT_ENROLLED.name,
     reasons::DIVERGED.name,
@@ -294,6 +295,8 @@ struct RetryState<'a> {
     call_options: &'a CallOptions,
     deadline: Instant,
     attempts: u32,
+    /// The number of connections that were replaced because their replica refused the call.
+    reconnections: u32,
     round: RetryRound,
     is_first_round: bool,
     backoff: RetryRoundBackoff,
@@ -308,7 +311,7 @@ struct RetryRound {
     tried: Vec<String>,
     /// The number of endpoints at which TLS failed or the proxy refused. Such failures do not resolve by themselves.
     misconfigured: usize,
-    /// The refusal from a replica that does not support the call or is low on disk space.
+    /// The lasting refusal from one replica, for example because it does not support the call or is low on disk space.
     unable: Option<Error>,
     /// The error from a replica that responded in this round but is temporarily unable to serve the call.
     busy: Option<Error>,
@@ -321,6 +324,7 @@ impl<'a> RetryState<'a> {
             call_options: timeouts,
             deadline: deadline_after(timeouts.total),
             attempts: 0,
+            reconnections: 0,
             round: RetryRound::default(),
             is_first_round: true,
             backoff: RetryRoundBackoff::default(),
@@ -428,8 +432,12 @@ impl<'a> RetryState<'a> {
     fn record_failure(&mut self, endpoints: &Endpoints, url: &str, error: Error) -> Result<(), Error> {
         let error = endpoints.name_proxy(url, error);
         self.round.tried.push(url.to_owned());
-        if error.is(DISK_LOW) || error.is(UNKNOWN_METHOD) {
+        if error.is_about_one_replica() && !error.is_transient() {
             self.round.unable = Some(error.clone());
+            if self.reconnections < limits::MAX_RECONNECTIONS && endpoints.reconnect_to_balancer(url, self.purpose) {
+                self.reconnections += 1;
+                self.round.tried.pop();
+            }
         } else if !error.is_transient() {
             return Err(self.with_final_outcome(error));
         } else if error.is_from_cluster() {
@@ -452,14 +460,14 @@ impl<'a> RetryState<'a> {
     /// Backs off after every endpoint has been tried, or returns the call's error if trying them again cannot help.
     async fn wait_for_next_round(&mut self) -> Result<(), Error> {
         let remaining = self.deadline.saturating_duration_since(Instant::now());
-        // Every replica that responded lacks the method or disk space. Endpoints that are down may stay down, so do not
-        // wait for them.
+        // Every replica that responded has refused. Endpoints that are down may stay down, so do not wait for them.
         let is_refused = self.round.unable.is_some() && self.round.busy.is_none();
         if remaining.is_zero() || is_refused || self.round.misconfigured == self.round.tried.len() {
             return Err(self.give_up());
         }
 
         let round = std::mem::take(&mut self.round);
+        self.reconnections = 0;
         // A call that waits for a worker may be retried for hours, so its final error would come too late.
         if let Some(error) = round.busy.as_ref().filter(|error| self.is_first_round && error.fact("quota").is_some()) {
             tracing::warn!(target: LIMITS_LOG_TARGET, "{}; trying again", error.message());

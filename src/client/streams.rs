@@ -50,10 +50,16 @@ impl LeaseCallStreams {
     /// Returns the multiplexed stream to the replica chosen for `attempt`. The stream uses the connection that is
     /// reserved for short lease calls, so waiting acquires cannot block it.
     fn stream_for(&self, attempt: &Attempt) -> Option<Arc<Pipe<LeaseCalls>>> {
-        self.pipes.get_or_open(&attempt.url, || {
-            let client = self.client.upgrade()?;
-            let (chosen, _in_use) = client.endpoints.connection_to(Purpose::Lease, &attempt.url)?;
-            Some(Pipe::open(chosen.channel, self.header_observer()))
+        let endpoints = &self.client.upgrade()?.endpoints;
+        let generation = endpoints.connection_generation(&attempt.url);
+
+        self.pipes.get_or_open(&attempt.url, generation, || {
+            // The stream carries calls of several kinds, so the connection that was discarded may have been another.
+            let channel = match generation {
+                0 => endpoints.connection_to(Purpose::Lease, &attempt.url)?.0.channel,
+                _ => endpoints.dedicated_connection(&attempt.url)?,
+            };
+            Some(Pipe::open(channel, self.header_observer()))
         })
     }
 

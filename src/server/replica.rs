@@ -121,7 +121,12 @@ impl Replica {
     }
 
     /// Converts a failure to a gRPC status that carries this replica's current response header.
-    pub fn status(&self, failure: Failure) -> Status {
+    pub fn status(&self, mut failure: Failure) -> Status {
+        if failure.reason == reasons::NO_LEADER
+            && let Some(age) = self.node.contact_age()
+        {
+            failure = failure.with(reasons::CONTACT_AGE_FACT, age.as_millis());
+        }
         if let Some(limit) = failure.limit_name() {
             self.metrics.count_limit_refusal(limit);
         }

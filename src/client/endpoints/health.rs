@@ -9,6 +9,7 @@ use super::{Endpoints, ReplicaEndpoint, limits};
 use crate::connections::Purpose;
 use crate::error::Error;
 use crate::probe::ProbeLock;
+use crate::route::UNIX_SOCKET_PREFIX;
 
 impl Endpoints {
     /// Returns the lock that concurrent calls share while they probe `url`.
@@ -71,13 +72,31 @@ impl Endpoints {
         }
     }
 
-    /// Records the error of a call for `purpose`. If `url` may be a load balancer, a connection that keeps reporting
-    /// `NO_LEADER` is replaced, because a new one may lead to a replica that has a leader.
+    /// Returns `true` unless `url` is known to lead to one particular replica.
+    fn may_be_balancer(&self, url: &str) -> bool {
+        !url.starts_with(UNIX_SOCKET_PREFIX) && !self.set.lock().is_listed(url)
+    }
+
+    /// Records the error of a call for `purpose`. If `url` may be a load balancer, a connection whose replica stays
+    /// unavailable is replaced, because a new one may lead to another replica.
     pub(crate) fn record_call_error(&self, url: &str, purpose: Purpose, error: &Error) {
-        let may_reconnect = error.is(reasons::NO_LEADER.name) && !self.set.lock().is_listed(url);
-        if may_reconnect {
-            self.with_member(url, |member| member.connections.record_no_leader(purpose, Instant::now()));
+        if error.is_about_one_replica() && error.is_transient() && self.may_be_balancer(url) {
+            let reported = error.fact(reasons::CONTACT_AGE_FACT).and_then(|age| age.parse().ok());
+            let reported = Duration::from_millis(reported.unwrap_or(0));
+            self.with_member(url, |member| member.connections.record_unavailable(purpose, reported, Instant::now()));
         }
+    }
+
+    /// Makes the next call for `purpose` open a new connection if `url` may be a load balancer. Returns `false` if it
+    /// leads to one particular replica.
+    #[doc(hidden)]
+    pub fn reconnect_to_balancer(&self, url: &str, purpose: Purpose) -> bool {
+        self.may_be_balancer(url) && self.with_member(url, |member| member.connections.discard(purpose)).is_some()
+    }
+
+    /// Returns a number that changes whenever connections to `url` are replaced, so that streams can follow them.
+    pub(crate) fn connection_generation(&self, url: &str) -> u64 {
+        self.with_member(url, |member| member.connections.generation()).unwrap_or(0)
     }
 
     /// Records that a call for `purpose` has reached a replica that is in contact with a leader.

@@ -1,5 +1,6 @@
 //! Implements the gRPC `CallbackService`, which accepts the connections that replicas have asked agents to open.
 
+use std::fmt::Display;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -94,11 +95,18 @@ impl CallbackService {
         let node = &self.replica.node;
         let address = node.member_address(issuer).ok_or_else(unknown_ticket)?;
         let permit = self.replica.relay_limits.take(None)?;
+        let unreachable = |why: &dyn Display| {
+            Failure::new(reasons::PEER_UNREACHABLE, format!("cannot forward the callback to {address}: {why}"))
+        };
 
-        let opened =
-            forward::open(&address, node.transport().dialer.as_ref(), agent, ticket).await.map_err(|error| {
-                Failure::new(reasons::HOST_UNREACHABLE, format!("cannot forward the callback to {address}: {error}"))
-            })?;
+        // The ticket expires within seconds, so the agent must not wait here for a link that is known to be broken.
+        self.replica.check_contact()?;
+        if node.unreachable_members().contains(&issuer.0) {
+            return Err(unreachable(&"it has not responded recently"));
+        }
+
+        let opened = forward::open(&address, node.transport().dialer.as_ref(), agent, ticket).await;
+        let opened = opened.map_err(|error| unreachable(&error))?;
         let connection = opened.ok_or_else(unknown_ticket)?;
 
         tokio::spawn(async move {

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
@@ -24,6 +24,8 @@ use super::Link;
 
 /// The timeout for calling back. The tickets have expired by then.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+/// The number of connections on which a ticket is presented. A load balancer may choose a faulty replica repeatedly.
+const MAX_ATTEMPTS: u32 = 10;
 /// How long a request is remembered, so that its repetitions are ignored.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(10);
 
@@ -38,10 +40,10 @@ pub(super) struct Callbacks {
     seen: Mutex<HashMap<Vec<Vec<u8>>, Instant>>,
 }
 
-/// The calls that a replica has accepted for one request.
-struct OpenCalls(Vec<FrameLink>);
+/// A call whose ticket a replica has accepted.
+struct OpenCall(FrameLink);
 
-impl HasHeader for OpenCalls {
+impl HasHeader for OpenCall {
     fn header(&self) -> Option<&ResponseHeader> {
         None
     }
@@ -74,25 +76,34 @@ impl Link {
 
 impl Callbacks {
     async fn answer(self: Arc<Self>, request: CallbackRequest) {
-        match self.call(&request).await {
-            Ok(OpenCalls(links)) => drop(join_all(links.into_iter().map(|link| self.serve(link))).await),
+        let first_connection = OnceLock::new();
+        let calls = request.tickets.iter().map(|ticket| self.call(&request, ticket, &first_connection));
+
+        match try_join_all(calls).await {
+            Ok(links) => drop(join_all(links.into_iter().map(|link| self.serve(link))).await),
             Err(error) => tracing::warn!(replica = request.replica_id, %error, "cannot call a replica back"),
         }
     }
 
-    async fn call(&self, request: &CallbackRequest) -> Result<OpenCalls, Error> {
+    /// Presents one of the request's tickets until a replica accepts it. The tickets share the connection of their
+    /// first attempt. Each is retried on its own, because a ticket that was accepted cannot be used again.
+    async fn call(
+        &self,
+        request: &CallbackRequest,
+        ticket: &[u8],
+        first_connection: &OnceLock<Channel>,
+    ) -> Result<FrameLink, Error> {
         let endpoints = self.client.endpoints();
         let is_issuer = |url: &String| url.split_once("://").is_some_and(|(_, it)| it == request.replica_endpoint);
         let first = endpoints.urls().into_iter().find(is_issuer);
-        let options = CallOptions { first, attempts: 3, ..CallOptions::once(CALL_TIMEOUT) };
+        let options = CallOptions { first, attempts: MAX_ATTEMPTS, ..CallOptions::once(CALL_TIMEOUT) };
 
         let called = self.client.call(&options, |attempt| {
-            let channel = endpoints.dedicated_connection(&attempt.url).unwrap_or(attempt.channel);
-            let calls = request.tickets.iter().map(|ticket| self.present(channel.clone(), request.replica_id, ticket));
-            let calls = try_join_all(calls);
-            async { Ok(Response::new(OpenCalls(calls.await?))) }
+            let connect = || endpoints.dedicated_connection(&attempt.url).unwrap_or(attempt.channel);
+            let channel = if attempt.number == 1 { first_connection.get_or_init(connect).clone() } else { connect() };
+            async { Ok(Response::new(OpenCall(self.present(channel, request.replica_id, ticket).await?))) }
         });
-        Ok(called.await?.answer)
+        Ok(called.await?.answer.0)
     }
 
     /// Opens the call for one ticket, and waits until the replica has accepted it.

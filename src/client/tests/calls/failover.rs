@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use remuda_client::wire::v1;
 use remuda_client::{CallOptions, Client, Outcome};
-use tokio::net::TcpSocket;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::fake::{Replica, error, header};
+use crate::fake::{Replica, error, error_with, header};
 use crate::return_request;
 
 /// Returns an endpoint that refuses connections for as long as the socket exists.
@@ -51,7 +52,8 @@ async fn dead_endpoint_does_not_hide_the_live_replicas_refusal() {
             let failed = client.write_with(try_first(first), return_request()).await.unwrap_err();
             assert_eq!((failed.reason(), failed.outcome()), (reason, Outcome::Absent));
         }
-        assert_eq!(live.scripts.return_worker.seen().len(), 2);
+        // The endpoint could be a load balancer, so each call tries twelve more connections.
+        assert_eq!(live.scripts.return_worker.seen().len(), 2 * 13);
     }
 }
 
@@ -67,5 +69,44 @@ async fn a_new_replica_without_a_leader_is_retried_although_an_old_one_lacks_the
     let client = Client::new([old.url(), new.url()]).unwrap();
     for first in [old.url(), new.url()] {
         client.write_with(try_first(first), return_request()).await.unwrap();
+    }
+}
+
+/// Starts a load balancer that sends its first three connections to `faulty`, and all later ones to `healthy`.
+async fn start_balancer(faulty: &Replica, healthy: &Replica) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let mut targets = std::iter::repeat_n(faulty.address, 3).chain(std::iter::repeat(healthy.address));
+
+    tokio::spawn(async move {
+        while let (Ok((mut client, _)), Some(target)) = (listener.accept().await, targets.next()) {
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut TcpStream::connect(target).await?).await });
+        }
+    });
+    url
+}
+
+#[tokio::test]
+async fn only_errors_about_one_replica_are_retried_through_a_balancer() {
+    use remuda_wire::reasons::{self, Scope};
+
+    for reason in reasons::ALL.iter().filter(|it| it.scope == Scope::Replica || it.code != Code::Unavailable) {
+        for uses_streams in [false, true] {
+            let (faulty, healthy) = (Replica::start().await, Replica::start().await);
+            let refusal = error_with(reason.code, reason.name, "absent", &[(reasons::CONTACT_AGE_FACT, "60000")]);
+            faulty.scripts.renew.set(move |_, _| Err(refusal.clone()));
+            healthy.scripts.renew.set(|_, _| Ok(v1::RenewLeasesResponse { header: header(2), ..Default::default() }));
+
+            let client = Client::new([start_balancer(&faulty, &healthy).await]).unwrap();
+            let client = if uses_streams { client.streamed() } else { client };
+            let result = client.request(v1::RenewLeasesRequest::default()).await;
+
+            if reason.scope == Scope::Replica {
+                assert!(result.is_ok(), "{}: {result:?}", reason.name);
+            } else {
+                assert!(result.is_err_and(|error| error.is(reason.name)), "{}", reason.name);
+                assert_eq!(faulty.scripts.renew.seen().len(), 1, "{}", reason.name);
+            }
+        }
     }
 }

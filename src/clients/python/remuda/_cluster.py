@@ -1,8 +1,10 @@
 """Sends calls to a cluster, and retries them across its replicas until they succeed, are refused or time out.
 
 Every call is safe to repeat: reads have no effect, and writes carry a request id or are idempotent. After a
-transient error, the call moves to the next replica immediately, and pauses once it has tried them all. Other errors are
-final. An error has the outcome `absent` only if no attempt can have taken effect. An attempt also ends early if its
+transient error, the call moves to the next replica immediately, and pauses once it has tried them all. A lasting refusal
+by one replica, such as DISK_LOW, is tried once at each of the others. Other errors are final.
+
+An error has the outcome `absent` only if no attempt can have taken effect. An attempt also ends early if its
 replica turns out to be faulty while another is healthy; see `remuda._probe`.
 """
 
@@ -65,8 +67,26 @@ INCONCLUSIVE_REASONS = (
 )
 # Refusals of a request's deadline. The client may have misjudged the log time, which a restore can move in either direction.
 MISTIMED_REASONS = ("REQUEST_TOO_OLD", "WINDOW_TOO_LONG")
-# Refusals that another replica may not give, because it has more disk space or runs a later release.
-REPLICA_SPECIFIC_REASONS = ("DISK_LOW", "UNKNOWN_METHOD")
+# The reasons that describe one replica, so that another may serve the call. A test compares them with src/wire/reasons.rs.
+REPLICA_REASONS = (
+    "DEADLINE_PASSED",
+    "DISK_LOW",
+    "INTERNAL",
+    "LOG_BEHIND",
+    "NOT_ACCEPTED",
+    "NO_LEADER",
+    "NO_QUORUM",
+    "OUTCOME_UNKNOWN",
+    "PEER_UNREACHABLE",
+    "SHUTTING_DOWN",
+    "TOO_MANY_BACKUPS",
+    "TOO_MANY_CALLS",
+    "TOO_MANY_RELAYS",
+    "UNATTENDED",
+    "UNKNOWN_METHOD",
+)
+# The number of new connections that one call opens through load balancers before it concludes that all replicas refuse it.
+MAX_RECONNECTIONS = 12
 LEASE_CALLS = (
     CancelAcquireRequest,
     GetTimeRequest,
@@ -236,9 +256,17 @@ class Cluster:
             self.endpoints.record_leader(header.leader_endpoint, header.leader_term)
 
     async def record_error(self, link: Link, exc: Error) -> None:
-        """Record a failed call. Behind a load balancer, a new connection may lead to a replica that has a leader."""
-        if exc.reason == "NO_LEADER" and link.peer not in self.endpoints.replicas:
-            await self.channels.record_no_leader(link)
+        """Record a failed call. Behind a load balancer, a new connection may lead to a replica that can serve it."""
+        if exc.reason not in REPLICA_REASONS or not self.may_be_balancer(link.peer):
+            return
+        if exc.is_passing:
+            await self.channels.record_unavailable(link, int(exc.facts.get("contact_age_ms") or 0) / 1000)
+        else:
+            await self.channels.discard(link.connection)
+
+    def may_be_balancer(self, endpoint: str) -> bool:
+        """Return False if the cluster has listed the endpoint as the address of one replica."""
+        return endpoint not in self.endpoints.replicas and endpoint not in self._replicas_header.split(",")
 
     def record_replicas(self, listed: str) -> None:
         """Record the list of replicas, if any, in a response from the client's cluster.
@@ -290,6 +318,7 @@ class _RetriedCall(Generic[A]):
         self._purpose = _purpose(request)
         self._has_effect = ticket is not None or isinstance(request, WRITES_WITHOUT_ID)
         self._attempts = 0
+        self._reconnections = 0
         self._is_first_round = True
         self._metadata: Metadata = ()
         self._tried: set[str] = set()
@@ -387,8 +416,12 @@ class _RetriedCall(Generic[A]):
         self._tried.add(endpoint)
         was_unknown = self._is_outcome_unknown
         self._is_outcome_unknown = self._has_effect and (was_unknown or exc.outcome == "unknown")
-        if exc.reason in REPLICA_SPECIFIC_REASONS:
+        if exc.reason in REPLICA_REASONS and not exc.is_passing:
             self._replica_specific_error = exc
+            # `Cluster.record_error` has discarded the connection, so the next one may lead to another replica.
+            if self._reconnections < MAX_RECONNECTIONS and self._cluster.may_be_balancer(endpoint):
+                self._reconnections += 1
+                self._tried.remove(endpoint)
         elif not exc.is_passing:
             if not exc.from_cluster or (exc.reason in INCONCLUSIVE_REASONS and was_unknown):
                 exc.outcome = "unknown" if self._is_outcome_unknown else "absent"
@@ -418,6 +451,7 @@ class _RetriedCall(Generic[A]):
         self._replica_specific_error = self._busy_error = None
         self._tried.clear()
         self._misconfigured.clear()
+        self._reconnections = 0
         self._is_first_round = False
         return pause
 

@@ -43,12 +43,12 @@ MAX_CONNECTIONS = 8
 CALLS_PER_CONNECTION = 1_000
 # The seconds for which closing a client waits for gRPC to finish cancelled operations. It usually takes a millisecond.
 DRAIN_TIMEOUT = 1.0
-# The seconds for which a connection through a load balancer may report NO_LEADER before it is replaced. An ordinary
-# election ends sooner, and must cause no reconnection, because the balancer might choose the leader that has just failed.
-LEADERLESS_TIMEOUT = 3.0
-# The number of replacements in a row that are left at their first NO_LEADER, because the balancer may have chosen the same
+# The seconds for which a connection through a load balancer may lead to an unavailable replica before it is replaced. An
+# ordinary election ends sooner, and must cause no reconnection, because the balancer might choose the failed leader.
+UNAVAILABLE_TIMEOUT = 3.0
+# The number of replacements in a row that are left at their first such error, because the balancer may have chosen the same
 # replica again. Later ones get the timeout, so that clients do not keep reconnecting while the whole cluster is down.
-QUICK_REPLACEMENTS = 3
+QUICK_REPLACEMENTS = 5
 OPTIONS: Final = (
     # This is also the connect timeout. Connecting takes milliseconds on a local network, so a slower host is assumed down.
     ("grpc.min_reconnect_backoff_ms", 1_000),
@@ -103,14 +103,14 @@ class Connection:
         """Wrap a channel, which connects on first use."""
         self.channel = _fork.protect(channel)
         self.calls = 0
-        self.leaderless_since: float | None = None
-        """The time of the first NO_LEADER error since a call last succeeded."""
+        self.unavailable_since: float | None = None
+        """The time at which the replica was first unavailable since a call last succeeded."""
         self.predecessors = 0
         """The number of connections that have been replaced by this one since a call last succeeded."""
 
     def record_leader_contact(self) -> None:
         """Record that the connection leads to a replica that is in contact with a leader."""
-        self.leaderless_since = None
+        self.unavailable_since = None
         self.predecessors = 0
 
     @contextmanager
@@ -240,18 +240,25 @@ class Channels:
             return Link(self._least_busy(endpoint, purpose, roots, options, proxy), endpoint, roots, proxy=proxy)
         return self._pooled_link(endpoint, purpose, roots, options)
 
-    async def record_no_leader(self, link: Link) -> None:
-        """Record a NO_LEADER error, and replace the connection if it has had no leader for too long."""
+    async def record_unavailable(self, link: Link, reported: float = 0.0) -> None:
+        """Record that a replica was unavailable, for `reported` seconds by its own account. Leave it if that is too long."""
         connection = link.connection
         now = time.monotonic()
-        if connection.leaderless_since is None:
-            connection.leaderless_since = now
-        if 0 < connection.predecessors <= QUICK_REPLACEMENTS or now - connection.leaderless_since >= LEADERLESS_TIMEOUT:
-            for key, connections in self._open.items():
-                if connection in connections:
-                    connections.remove(connection)
-                    self._replaced.append(connection)
-                    self._predecessors[key] = connection.predecessors + 1
+        if connection.unavailable_since is None:
+            connection.unavailable_since = now
+
+        predecessors = connection.predecessors
+        is_hopeless = predecessors <= QUICK_REPLACEMENTS if predecessors else reported >= UNAVAILABLE_TIMEOUT
+        if is_hopeless or now - connection.unavailable_since >= UNAVAILABLE_TIMEOUT:
+            await self.discard(connection, predecessors + 1)
+
+    async def discard(self, connection: Connection, replacements: int = 0) -> None:
+        """Make later calls use a new connection, which starts with `replacements` as its number of predecessors."""
+        for key, connections in self._open.items():
+            if connection in connections:
+                connections.remove(connection)
+                self._replaced.append(connection)
+                self._predecessors[key] = replacements
 
         while idle := next((replaced for replaced in self._replaced if not replaced.calls), None):
             self._replaced.remove(idle)

@@ -95,10 +95,12 @@ def test_connections_are_opened_on_demand_up_to_the_limit():
 
 
 class Balancer(Replica):
-    """Acts like a load balancer whose first connections lead to a replica without a leader."""
+    """Acts like a load balancer whose first connections lead to a faulty replica."""
 
-    def __init__(self, **scripts):
+    def __init__(self, code="UNAVAILABLE", reason="NO_LEADER", **scripts):
         super().__init__(**scripts)
+        self.code = code
+        self.reason = reason
         self.first_peers = {}
         self.peers = set()
 
@@ -106,13 +108,13 @@ class Balancer(Replica):
         if name in ("ListWorkers", "WatchEvents"):
             self.peers.add(context.peer())
             if self.first_peers.setdefault(name, context.peer()) == context.peer():
-                context.set_trailing_metadata(Refusal("UNAVAILABLE", "NO_LEADER").trailer)
-                context.abort(grpc.StatusCode.UNAVAILABLE, "no leader")
+                context.set_trailing_metadata(Refusal(self.code, self.reason).trailer)
+                context.abort(grpc.StatusCode[self.code], "this replica is faulty")
         return super().respond(name, request, context)
 
 
 def test_calls_and_watches_leave_a_connection_that_stays_without_a_leader(monkeypatch):
-    monkeypatch.setattr(_connections, "LEADERLESS_TIMEOUT", 0.2)
+    monkeypatch.setattr(_connections, "UNAVAILABLE_TIMEOUT", 0.2)
     message = WatchEventsResponse(header=HEADER, events=[Event(revision=9)], resume_token="next")
 
     async def run():
@@ -125,6 +127,22 @@ def test_calls_and_watches_leave_a_connection_that_stays_without_a_leader(monkey
     assert len(balancer.peers) == 4
 
 
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [("RESOURCE_EXHAUSTED", "DISK_LOW"), ("UNIMPLEMENTED", "UNKNOWN_METHOD"), ("UNAVAILABLE", "NO_QUORUM")],
+)
+def test_error_about_one_replica_is_retried_on_a_new_connection(monkeypatch, code, reason):
+    monkeypatch.setattr(_connections, "UNAVAILABLE_TIMEOUT", 0.2)
+
+    async def run():
+        async with aio.connect(balancer.endpoint) as client:
+            assert await client.workers() == []
+
+    with Balancer(code, reason, ListWorkers=[ListWorkersResponse(header=HEADER)]) as balancer:
+        asyncio.run(run())
+    assert len(balancer.peers) == 2
+
+
 def test_a_connection_is_replaced_only_after_a_long_time_without_a_leader(monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: now)
     monkeypatch.setattr(_connections, "time", clock)
@@ -133,8 +151,8 @@ def test_a_connection_is_replaced_only_after_a_long_time_without_a_leader(monkey
     async def fail_after_timeout(channels):
         nonlocal now
         link = channels.get("127.0.0.1:1")
-        now += _connections.LEADERLESS_TIMEOUT
-        await channels.record_no_leader(link)
+        now += _connections.UNAVAILABLE_TIMEOUT
+        await channels.record_unavailable(link)
         return link
 
     def is_closed(link):
@@ -167,12 +185,12 @@ def test_only_the_first_few_replacements_are_left_at_once(monkeypatch):
 
     async def is_replaced_after_an_error(channels):
         link = channels.get("127.0.0.1:1")
-        await channels.record_no_leader(link)
+        await channels.record_unavailable(link)
         return channels.get("127.0.0.1:1") != link
 
     async def run():
         channels = Channels()
-        channels.get("127.0.0.1:1").connection.leaderless_since = -_connections.LEADERLESS_TIMEOUT
+        channels.get("127.0.0.1:1").connection.leaderless_since = -_connections.UNAVAILABLE_TIMEOUT
         assert [await is_replaced_after_an_error(channels) for _ in range(5)] == [True] * 4 + [False]
         await channels.close()
 

@@ -10,7 +10,7 @@ import pytest
 from fake import HEADER, Refusal, Replica, grant
 
 from remuda import Error, Unavailable, __version__, _cluster, connect
-from remuda._cluster import CallOptions, Cluster
+from remuda._cluster import MAX_RECONNECTIONS, CallOptions, Cluster
 from remuda._token import Token
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
 from remuda.v1.lease_pb2 import ReturnWorkerRequest, ReturnWorkerResponse
@@ -127,7 +127,8 @@ def test_dead_endpoint_does_not_hide_a_replica_specific_error(code, reason):
         dead = f"127.0.0.1:{taken.getsockname()[1]}"
         for first in (live.endpoint, dead):
             assert write(live, dead, first=first).reason == reason
-    assert len(live.requests["ReturnWorker"]) == 2
+    # The endpoint could be a load balancer, so each call tries several connections.
+    assert len(live.requests["ReturnWorker"]) == 2 * (1 + MAX_RECONNECTIONS)
 
 
 def test_a_new_replica_without_a_leader_is_retried_although_an_old_one_lacks_the_call():

@@ -42,6 +42,8 @@ const DISCOVERY_INTERVAL_HEALTHY: Duration = Duration::from_secs(5);
 /// The number of address discovery rounds in which a member must fail to respond before a warning is logged. A member
 /// that is missing for less is usually just starting late.
 const MISSED_ROUNDS_BEFORE_WARNING: u32 = 12;
+/// The number of rounds in a row in which a member must fail to respond before the link to it counts as broken.
+const MISSED_ROUNDS_OF_BROKEN_LINK: u32 = 2;
 /// The maximum length of an endpoint that a caller advertises.
 const MAX_ENDPOINT_BYTES: usize = 300;
 /// How long a non-member is remembered after its last call. Waiting replicas call every second.
@@ -71,7 +73,9 @@ pub struct PeerAddresses {
     strangers: Mutex<BTreeMap<String, Instant>>,
     /// The addresses in the settings at which a replica of a different cluster responded.
     foreign: Mutex<Vec<String>>,
-    /// Notified when a member advertises a new address.
+    /// The members that have not responded in the latest rounds.
+    unreachable: Mutex<Vec<ReplicaId>>,
+    /// Notified when a member advertises a new address, or calls although it has not been responding.
     changed: Notify,
 }
 
@@ -103,6 +107,10 @@ impl PeerAddresses {
 
     /// Records that a member advertises `endpoint`.
     pub fn record(&self, id: ReplicaId, member: &Member, endpoint: &str) {
+        if self.unreachable.lock().contains(&id) {
+            self.changed.notify_one();
+        }
+
         let known = self.confirmed.read().contains_key(&id) && self.current(id, member).peer == endpoint;
         if !is_usable_endpoint(endpoint) || known {
             return;
@@ -219,6 +227,11 @@ pub(in crate::raft) async fn run_discovery(node: Node) {
 }
 
 impl Node {
+    /// Returns the members that have stopped responding to this replica, because they or the links to them have failed.
+    pub(crate) fn unreachable_members(&self) -> Vec<ReplicaId> {
+        self.parties().addresses().unreachable.lock().clone()
+    }
+
     /// Returns the endpoints at which the members currently serve clients.
     pub(crate) fn client_endpoints(&self) -> Vec<String> {
         let endpoints = self.parties().members().into_iter().map(|(_, member)| member.client);
@@ -286,6 +299,9 @@ async fn identify_members(node: &Node, missed_rounds: &mut BTreeMap<ReplicaId, u
             );
         }
     }
+
+    let unreachable = missed_rounds.iter().filter(|(_, rounds)| **rounds >= MISSED_ROUNDS_OF_BROKEN_LINK);
+    *addresses.unreachable.lock() = unreachable.map(|(id, _)| *id).collect();
     answers
 }
 

@@ -26,6 +26,9 @@ const MAX_ADDRESSES: usize = 2;
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to look for a replica that has a stream to the agent.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long to look for that replica while some do not respond. Another replica may reach them, so the caller is sent
+/// there soon.
+const PARTIAL_DELIVERY_TIMEOUT: Duration = Duration::from_millis(700);
 /// The interval at which a request to call back is repeated, because the agent's stream may be moving.
 const CALLBACK_REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 const NOT_ROUTABLE: &str = "its address is not a routable one, such as a loopback or link-local address";
@@ -146,14 +149,20 @@ impl AgentRoute {
         }));
         let redeemed: Vec<_> = issued.iter_mut().map(|issued| &mut issued.redeemed).collect();
 
+        let (delivery_timeout, undelivered_failure) = if node.unreachable_members().is_empty() {
+            (DELIVERY_TIMEOUT, self.unreachable("it is not connected to any replica at the moment"))
+        } else {
+            let message = "the agent is not connected to any replica that this one can reach";
+            (PARTIAL_DELIVERY_TIMEOUT, Failure::new(reasons::PEER_UNREACHABLE, message))
+        };
         let undelivered = async {
-            tokio::time::sleep(DELIVERY_TIMEOUT).await;
+            tokio::time::sleep(delivery_timeout).await;
             !self.was_contacted()
         };
 
         tokio::select! {
             Ok(links) = try_join_all(redeemed) => Ok(links.into_iter().map(FrameLink::into_connection).collect()),
-            true = undelivered => Err(self.unreachable("it is not connected to any replica at the moment")),
+            true = undelivered => Err(undelivered_failure),
             _ = timeout(CALLBACK_TIMEOUT, keep_asking) => Err(self.unreachable("it did not call back; see its log")),
         }
     }
