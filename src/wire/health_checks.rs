@@ -26,9 +26,9 @@ pub const ALL: [HealthCheck; 17] = [
     HealthCheck {
         name: "NO_SPARE",
         meaning: "The cluster works, but would stop if another replica failed. This is normal while a replica restarts \
-                  or joins.",
-        remedy: "Start the missing replica. If its machine is gone, replace it with `remuda cluster init --change` and \
-                 `remuda join`.",
+                  or joins. A broken link between two replicas has the same effect.",
+        remedy: "Start the missing replica, or repair the link that the check names. If a machine is gone, replace \
+                 it with `remuda cluster init --change` and `remuda join`.",
     },
     HealthCheck {
         name: "OUT_OF_STEP",

@@ -9,7 +9,7 @@ mod transfer;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use remuda_client::{CallOptions, Client, Error, Outcome};
+use remuda_client::{CallOptions, Client, Error, Outcome, Purpose};
 use remuda_wire::reasons;
 use remuda_wire::v1::health_check::Result::Failed;
 use remuda_wire::v1::{
@@ -26,6 +26,10 @@ const FINISH_UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long `cluster status` waits for each endpoint to report its cluster ID. A host that is down delays the command
 /// by this much.
 const CLUSTER_ID_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How many times the status is requested again if a replica lacks the leader's view, and how long each call may take.
+const MAX_STATUS_RETRIES: u32 = 4;
+const STATUS_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cluster feature level (the protocol version that all replicas have agreed to use) that introduced caches and
 /// teams.
@@ -85,17 +89,29 @@ pub(crate) async fn run_cluster_command(context: &Context, command: ClusterComma
 
 /// Returns the cluster's status, including the leader's view if the leader can be reached.
 pub(super) async fn fetch_status(client: &Client) -> Result<GetClusterStatusResponse, remuda_client::Error> {
-    let mut status = client.request(GetClusterStatusRequest {}).await?;
-    // A follower of an earlier release does not ask the leader. The first response told the client who leads, so a
-    // second call goes there.
-    let at_leader = CallOptions { first: client.endpoints().leader(), ..CallOptions::default() };
-    if status.leader_id != 0
-        && !has_leader_view(&status)
-        && let Ok(response) = client.request_with(at_leader, GetClusterStatusRequest {}).await
-    {
-        status = response.answer;
+    let endpoints = client.endpoints();
+    let mut response = client.request_with(CallOptions::default(), GetClusterStatusRequest {}).await?;
+
+    for _ in 0..MAX_STATUS_RETRIES {
+        if has_leader_view(&response.answer) || shows_election(&response.answer) {
+            break;
+        }
+
+        // A follower of an earlier release does not ask the leader, but its response told the client who leads. Any
+        // other replica that lacks the leader's view may be cut off from a cluster that works.
+        let first = endpoints.leader().filter(|leader| *leader != response.url);
+        endpoints.failed(&response.url);
+        endpoints.reconnect_to_balancer(&response.url, Purpose::Other);
+        let options = CallOptions { first, ..CallOptions::within(STATUS_RETRY_TIMEOUT) };
+        let Ok(retried) = client.request_with(options, GetClusterStatusRequest {}).await else { break };
+        response = retried;
     }
-    Ok(status)
+    Ok(response.answer)
+}
+
+/// Returns `true` if the replica knows of no leader although it reaches all members, so that none would know more.
+fn shows_election(status: &GetClusterStatusResponse) -> bool {
+    status.leader_id == 0 && status.replicas.iter().all(|replica| replica.role != "UNREACHABLE")
 }
 
 /// Returns `true` if the status comes from the leader, or includes the checks that only the leader can run.

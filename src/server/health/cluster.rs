@@ -14,10 +14,12 @@ use remuda_registry::{ReplicaId, Revision};
 use super::CheckResult;
 
 mod kinds;
+mod tolerance;
 #[cfg(test)]
 mod tests;
 
 pub use kinds::{KINDS, Kind, names};
+use tolerance::check_failure_tolerance;
 
 /// Thresholds of the health checks.
 mod limits {
@@ -56,7 +58,7 @@ pub struct ClusterFacts {
     pub members: Vec<MemberFacts>,
     /// Each member's replication progress. Only known on the leader.
     pub progress: Option<BTreeMap<ReplicaId, Progress>>,
-    /// The value of the `raft.snapshot_entries` setting.
+    /// The serving replica's `raft.snapshot_entries` setting, which is assumed for members that do not report theirs.
     pub snapshot_entries: u64,
     /// The revision at which the replicas have different states.
     pub diverged: Option<Revision>,
@@ -66,7 +68,7 @@ pub struct ClusterFacts {
     pub waiting: Option<Vec<String>>,
     /// The members whose wall clocks differ from the others, and the size of the difference.
     pub odd_clocks: Option<(Vec<ReplicaId>, Duration)>,
-    /// The addresses in the `cluster` setting at which a replica of another cluster responds.
+    /// The addresses in any member's `cluster` setting at which a replica of another cluster responds.
     pub other_clusters: Vec<String>,
     /// The invites (accounts with which new hosts join) that have uses left, and that expire in the next two weeks or
     /// expired in the last two.
@@ -124,6 +126,10 @@ pub struct MemberStatus {
     pub runs_for: Option<Duration>,
     /// The status of the member's scheduled backups, if they are enabled.
     pub backups: Option<BackupFacts>,
+    /// The member's `raft.snapshot_entries` setting, if its release reports it.
+    pub snapshot_entries: Option<u64>,
+    /// The members that have stopped responding to this one.
+    pub unreachable: Vec<ReplicaId>,
 }
 
 /// A member's replication progress, as seen by the leader.
@@ -237,43 +243,6 @@ fn check_leader(facts: &ClusterFacts) -> CheckOutcome {
     )
 }
 
-fn check_failure_tolerance(facts: &ClusterFacts) -> CheckOutcome {
-    let progress = facts.progress.as_ref()?;
-    let voters = facts.members_where(|member| member.votes).len();
-    let is_missing = |id: ReplicaId| progress.get(&id).is_none_or(|progress| !progress.in_step);
-    let missing = facts.members_where(|member| member.votes && is_missing(member.id));
-    let in_step = voters - missing.len();
-    let needed = majority(voters);
-    let learners = facts.members_where(|member| !member.votes);
-
-    if facts.members.len() < 3 || in_step > needed {
-        return passed();
-    }
-    if missing.is_empty() {
-        return failed(
-            format!("{}: cannot vote yet, so a failure would stop the cluster", format_members(&learners)),
-            "Wait until the new replica has caught up",
-        );
-    }
-
-    let silent: Vec<_> = missing.iter().copied().filter(|member| member.status.is_none()).collect();
-    let remedy = if silent.is_empty() {
-        format!("Wait for {} to catch up. If this persists, check the disks and the network", format_members(&missing))
-    } else {
-        format!(
-            "Start {}: `sudo systemctl start remuda-server`. If it is running, check its disk and network. If a \
-             machine is gone, replace it with `remuda cluster init --change` and `remuda join`",
-            format_members(&silent)
-        )
-    };
-    failed(
-        format!(
-            "{in_step} of {voters} voters are in sync and {needed} are needed: another failure would stop the cluster"
-        ),
-        remedy,
-    )
-}
-
 fn check_voters_in_sync(facts: &ClusterFacts) -> CheckOutcome {
     let progress = facts.progress.as_ref()?;
     let is_late = |id: ReplicaId| {
@@ -336,15 +305,18 @@ fn check_connections(facts: &ClusterFacts) -> CheckOutcome {
 }
 
 fn check_snapshots(facts: &ClusterFacts) -> CheckOutcome {
-    let bound = facts.snapshot_entries.saturating_mul(limits::SNAPSHOT_AGE_FACTOR);
-    let old = facts.members_reporting(|status| status.last_log.saturating_sub(status.snapshot) > bound);
+    let old = facts.members_reporting(|status| {
+        let interval = status.snapshot_entries.unwrap_or(facts.snapshot_entries);
+        status.last_log.saturating_sub(status.snapshot) > interval.saturating_mul(limits::SNAPSHOT_AGE_FACTOR)
+    });
     if old.is_empty() {
         return passed();
     }
     failed(
         format!(
-            "{}: the newest snapshot is more than {bound} entries old, so the log on disk grows",
-            format_members(&old)
+            "{}: the newest snapshot is older than {} times `raft.snapshot_entries`, so the log on disk grows",
+            format_members(&old),
+            limits::SNAPSHOT_AGE_FACTOR
         ),
         "Low disk space is the usual cause. For other causes, check the log: `journalctl -u remuda-server \
          --grep snapshot`",

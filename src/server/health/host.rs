@@ -21,6 +21,7 @@ pub(crate) fn status_probe(
     let scheme = if settings.protects_admin() { "https" } else { "http" };
     let admin_endpoint = format!("{scheme}://{}", settings.admin_endpoint());
     let data_dir = settings.data_dir.clone();
+    let snapshot_entries = settings.raft.snapshot_entries;
     let backups = backups.map(Arc::downgrade);
     let started_unix_ms = unix_ms(SystemTime::now());
 
@@ -39,6 +40,7 @@ pub(crate) fn status_probe(
             processor_us: cpu_time_us(),
             client_connections: connections.open_count(),
             client_connection_limit: connections.limit(),
+            snapshot_entries,
             backups: backups.map(|(every, status)| ScheduledBackups {
                 every_ms: duration_to_millis(every),
                 age_ms: duration_to_millis(status.age()),

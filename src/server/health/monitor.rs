@@ -3,7 +3,7 @@
 //! The leader polls all members every few seconds, to update its metrics and to measure how long each member has been
 //! out of sync. A new leader starts these timers from zero.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -182,8 +182,13 @@ impl HealthMonitor {
                     age: Duration::from_millis(backups.age_ms),
                     problem: backups.problem.clone(),
                 }),
+                snapshot_entries: status.host.as_ref().map(|host| host.snapshot_entries).filter(|count| *count > 0),
+                unreachable: status.unreachable_members.iter().copied().map(ReplicaId).collect(),
             }),
         });
+
+        let statuses = members.iter().filter_map(|(_, _, status)| status.as_ref().ok());
+        let other_clusters: BTreeSet<_> = statuses.flat_map(|status| status.other_clusters.clone()).collect();
 
         ClusterFacts {
             has_leader: self.has_contact(),
@@ -194,7 +199,7 @@ impl HealthMonitor {
             feature_level,
             waiting: leads.then(|| self.node.waiting()),
             odd_clocks: self.node.odd_clocks().map(|odd| (odd.replicas.into_iter().map(ReplicaId).collect(), odd.by)),
-            other_clusters: self.node.other_clusters(),
+            other_clusters: other_clusters.into_iter().collect(),
             invites: self.node.read(|state| invites_near_expiry(state, self.node.log_time(state))),
         }
     }

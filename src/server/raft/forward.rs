@@ -213,6 +213,8 @@ impl Node {
             wall_unix_ms: wall_ms(),
             stalled_ms: self.inner.stalled_ms.load(Ordering::Relaxed).max(cut_off_ms),
             lost_leader: self.inner.leader_link.report(),
+            unreachable_members: self.unreachable_members(),
+            other_clusters: self.other_clusters(),
         }
     }
 

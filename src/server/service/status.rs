@@ -1,5 +1,5 @@
-//! Builds the cluster's status. Only the leader knows the members' progress, so a follower adds the leader's view to
-//! its own.
+//! Builds the cluster's status. Each member reports its own condition, and the leader combines the reports. A follower
+//! passes on the leader's result, so that the status does not depend on which replica is asked.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use remuda_wire::raft::v1::administer_response::Reply;
 use remuda_wire::v1;
 
 use crate::health::CheckResult;
-use crate::health::cluster::{Check, checks, names};
+use crate::health::cluster::{Check, checks};
 use crate::health::leaders::LeaderTerm;
 use crate::replica::Replica;
 
@@ -23,47 +23,25 @@ const LEADER_VIEW_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The role that is shown for a member that does not respond.
 const UNREACHABLE: &str = "UNREACHABLE";
 
-/// Returns the cluster's status as this replica sees it, merged with the status that the leader reports. If the leader
-/// does not respond, only this replica's view is returned.
+/// Returns the cluster's status as the leader sees it. If the leader does not respond, returns this replica's view.
 pub(super) async fn complete_view(replica: &Replica) -> v1::GetClusterStatusResponse {
     let call = Call::Status(v1::GetClusterStatusRequest {});
     let mut own = pin!(own_view(replica));
     let mut from_leader = pin!(replica.node.forward_to_leader(call, Instant::now() + LEADER_VIEW_TIMEOUT));
-    let (mut own, from_leader) = tokio::select! {
+    let (own, from_leader) = tokio::select! {
         from_leader = &mut from_leader => (own.await, from_leader),
         own = &mut own => {
             let is_leader_silent = own.replicas.iter().any(|it| it.id == own.leader_id && it.role == UNREACHABLE);
             (own, if is_leader_silent { None } else { from_leader.await })
         }
     };
-    if let Some(Ok(peer::AdministerResponse { reply: Some(Reply::Status(from_leader)) })) = from_leader {
-        merge_leader_view(&mut own, from_leader);
-    }
-    own
-}
 
-/// Merges the cluster status that the leader reported into this follower's `own`. Where they disagree about a health
-/// check or a member's reachability, the worse result is kept.
-fn merge_leader_view(own: &mut v1::GetClusterStatusResponse, leader: v1::GetClusterStatusResponse) {
-    for member in leader.replicas {
-        let Some(known) = own.replicas.iter_mut().find(|known| known.id == member.id) else {
-            own.replicas.push(member);
-            continue;
-        };
-        known.matched = member.matched;
-        if member.role == UNREACHABLE {
-            known.role = member.role;
+    match from_leader {
+        Some(Ok(peer::AdministerResponse { reply: Some(Reply::Status(status)) })) => {
+            v1::GetClusterStatusResponse { header: own.header, version: own.version, leaders: own.leaders, ..status }
         }
+        _ => own,
     }
-    for check in leader.checks {
-        match own.checks.iter_mut().find(|known| known.name == check.name) {
-            Some(known) if known.result < check.result => *known = check,
-            Some(_) => {}
-            None => own.checks.push(check),
-        }
-    }
-    own.checks.sort_by_key(|check| names().position(|name| name == check.name));
-    own.waiting = leader.waiting;
 }
 
 /// Returns the cluster's status as this replica sees it.
@@ -140,40 +118,4 @@ fn leader_term_to_proto(term: LeaderTerm) -> v1::LeaderTerm {
 
 fn waiting_replica_to_proto(peer_endpoint: String) -> v1::WaitingReplica {
     v1::WaitingReplica { peer_endpoint }
-}
-
-#[cfg(test)]
-mod tests {
-    use remuda_wire::v1::health_check::Result::{self, Failed, Passed, Warning};
-
-    use super::*;
-
-    fn view(roles: &[&str], checks: &[(&str, Result)]) -> v1::GetClusterStatusResponse {
-        let replica = |(id, role): (u64, &&str)| v1::Replica { id, role: (*role).to_owned(), ..Default::default() };
-        let check = |(name, result): &(&str, Result)| v1::HealthCheck {
-            name: (*name).to_owned(),
-            result: (*result).into(),
-            ..Default::default()
-        };
-        v1::GetClusterStatusResponse {
-            replicas: (1..).zip(roles).map(replica).collect(),
-            checks: checks.iter().map(check).collect(),
-            ..Default::default()
-        }
-    }
-
-    #[test]
-    fn merged_view_has_the_problems_of_both() {
-        let mut own = view(&["LEADER", "FOLLOWER", UNREACHABLE], &[("DISK_LOW", Passed), ("CLOCK_ODD", Warning)]);
-        let leader = view(
-            &["LEADER", UNREACHABLE, "FOLLOWER", "LEARNER"],
-            &[("NO_SPARE", Failed), ("DISK_LOW", Failed), ("CLOCK_ODD", Passed)],
-        );
-        merge_leader_view(&mut own, leader);
-        let expected = view(
-            &["LEADER", UNREACHABLE, UNREACHABLE, "LEARNER"],
-            &[("NO_SPARE", Failed), ("DISK_LOW", Failed), ("CLOCK_ODD", Warning)],
-        );
-        assert_eq!(own, expected);
-    }
 }

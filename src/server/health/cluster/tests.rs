@@ -23,6 +23,8 @@ fn healthy_cluster() -> ClusterFacts {
             age: Duration::from_secs(60),
             problem: String::new(),
         }),
+        snapshot_entries: None,
+        unreachable: Vec::new(),
     };
     let member = |id| MemberFacts {
         id: ReplicaId(id),
@@ -90,7 +92,7 @@ fn problems(facts: &ClusterFacts) -> Vec<String> {
 #[test]
 fn each_check_detects_its_problem() {
     type Change = fn(&mut ClusterFacts);
-    let table: [(&str, Change, &[&str]); 39] = [
+    let table: [(&str, Change, &[&str]); 42] = [
         ("all is well", |_| {}, &[]),
         ("no contact", |f| f.has_leader = false, &["!NO_LEADER"]),
         ("a voter restarts", |f| set_progress(f, 3, lagging(5, 5)), &["!NO_SPARE"]),
@@ -121,6 +123,13 @@ fn each_check_detects_its_problem() {
         ("a low disk", |f| status(f, 1).disk_is_low = true, &["!DISK_LOW"]),
         ("a late snapshot", |f| status(f, 1).last_log = 1_000, &[]),
         ("an old snapshot", |f| status(f, 1).last_log = 1_001, &["!SNAPSHOT_OLD"]),
+        (
+            "a replica that takes fewer snapshots",
+            |f| (status(f, 1).last_log, status(f, 1).snapshot_entries) = (1_001, Some(10_000)),
+            &[],
+        ),
+        ("a broken link between followers", |f| status(f, 1).unreachable.push(ReplicaId(3)), &["!NO_SPARE"]),
+        ("a report about a former member", |f| status(f, 1).unreachable.push(ReplicaId(9)), &[]),
         ("different states", |f| f.diverged = Some(Revision(7)), &["!DIVERGED"]),
         ("a late backup", |f| backups(f, 0).age = Duration::from_secs(7_200), &[]),
         ("no backup", |f| backups(f, 0).age = Duration::from_secs(7_201), &["!BACKUP_LATE"]),
@@ -189,4 +198,29 @@ fn problems_come_with_a_remedy() {
     facts.waiting = Some(vec!["r4:7401".to_owned(), "r5:7401".to_owned()]);
     let waiting = checks(&facts).into_iter().find(|check| check.name == "REPLICA_WAITING").unwrap();
     assert_eq!(waiting.remedy, "`remuda cluster add r4:7401 r5:7401`");
+}
+
+/// Compares the check with a search of all majorities, for every combination of broken links between five voters.
+#[test]
+fn spare_check_fails_exactly_if_some_voter_is_in_every_linked_majority() {
+    let links: Vec<_> = (0..5).flat_map(|one| (one + 1..5).map(move |other| (one, other))).collect();
+
+    for combination in 0_u32..1 << links.len() {
+        let broken: Vec<_> = (0..links.len()).filter(|bit| (combination >> bit) & 1 == 1).map(|bit| links[bit]).collect();
+        let mut facts = healthy_cluster();
+        add_member(&mut facts, 4, true, lagging(0, 0));
+        add_member(&mut facts, 5, true, lagging(0, 0));
+        for (one, other) in &broken {
+            status(&mut facts, *other).unreachable.push(ReplicaId(*one as u64 + 1));
+        }
+
+        let is_linked = |set: &u32| broken.iter().all(|(one, other)| (set >> one) & (set >> other) & 1 == 0);
+        let majorities = (0_u32..32).filter(|set| set.count_ones() >= 3).filter(is_linked);
+        let expected: &[&str] = match majorities.fold(0b11111, |common, set| common & set) {
+            0 if broken.is_empty() => &[],
+            0 => &["?NO_SPARE"],
+            _ => &["!NO_SPARE"],
+        };
+        assert_eq!(problems(&facts), expected, "{broken:?}");
+    }
 }
