@@ -28,6 +28,7 @@ mod traces;
 pub(crate) mod value_parsers;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches as _, Parser, Subcommand};
@@ -231,6 +232,11 @@ pub(crate) struct Cli {
     #[arg(long, global = true, env = "REMUDA_PROXY", value_name = "URL")]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     pub(crate) proxy: Option<ProxyUrl>,
+    /// How long to wait for a job's host that has stopped responding. The job keeps its lease meanwhile. The default is
+    /// 5m
+    #[arg(long, global = true, env = "REMUDA_HOST_TIMEOUT", value_name = "DURATION")]
+    #[arg(value_parser = value_parsers::parse_duration, hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]
+    pub(crate) host_timeout: Option<Duration>,
     /// Format of the results on standard output. Errors and progress messages go to standard error
     #[arg(short, long, global = true, env = "REMUDA_OUTPUT", default_value = "table", ignore_case = true)]
     #[arg(hide_env_values = true, help_heading = GLOBAL_OPTIONS_HEADING)]

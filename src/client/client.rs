@@ -48,6 +48,8 @@ pub struct Client {
     sends_token: bool,
     /// Whether a call is moved as soon as probes suggest that its replica is faulty.
     leaves_faulty_replicas: bool,
+    /// How long to wait for a silent host, if the user has chosen a limit.
+    host_timeout: Option<Duration>,
 }
 
 pub(crate) struct ClientInner {
@@ -122,7 +124,19 @@ impl Client {
 
     pub(crate) fn from_inner(inner: Arc<ClientInner>) -> Self {
         let warn = |message: &str| tracing::warn!("{message}");
-        Self { inner, streams: None, holder: Arc::default(), warn, sends_token: true, leaves_faulty_replicas: true }
+        Self { inner, streams: None, holder: Arc::default(), warn, sends_token: true, leaves_faulty_replicas: true, host_timeout: None }
+    }
+
+    /// Returns a clone of this client that waits for a job's silent host for `timeout`, instead of for
+    /// [`DEFAULT_AGENT_TIMEOUT`](crate::execution::DEFAULT_AGENT_TIMEOUT). The job keeps its lease meanwhile.
+    #[must_use]
+    pub fn with_host_timeout(&self, timeout: Duration) -> Self {
+        Self { host_timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// Returns the limit that was set with [`Client::with_host_timeout`], or `None` if the default applies.
+    pub fn host_timeout(&self) -> Option<Duration> {
+        self.host_timeout
     }
 
     /// Returns a clone of this client that sends no access token. Its calls are unary, because opening a shared stream

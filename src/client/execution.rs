@@ -64,11 +64,12 @@ const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Durat
 const UNREAD_INPUT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(4), Duration::from_secs(1));
 
 /// The default for how long commands and output streams keep retrying while the worker's agent is unreachable, for
-/// example because it is restarting. The job keeps running in the meantime.
+/// example because a router is restarting. The job keeps running in the meantime. [`Client::with_host_timeout`] changes
+/// the limit.
 ///
 /// If the agent has never responded although the cluster is in contact with it, calls fail after about ten seconds.
 /// If replicas can relay connections to the agent, the time counts only while the cluster responds.
-pub const DEFAULT_AGENT_TIMEOUT: Duration = Duration::from_secs(60);
+pub const DEFAULT_AGENT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// The former name of [`DEFAULT_AGENT_TIMEOUT`].
 #[doc(hidden)]
@@ -115,12 +116,14 @@ struct AgentConnection {
     channel: Option<Channel>,
     /// Whether the agent has ever responded to this handle.
     has_responded: bool,
+    /// Whether the user has been told of the agent's current silence, by any of the handle's concurrent calls.
+    is_silence_announced: bool,
 }
 
 impl AgentConnection {
     fn new(client: &Client, key: &LeaseKey, endpoint: String) -> Result<Self, Error> {
         let channel = if endpoint.is_empty() { None } else { Some(client.agent_channel(key, &endpoint)?) };
-        Ok(Self { endpoint, channel, has_responded: false })
+        Ok(Self { endpoint, channel, has_responded: false, is_silence_announced: false })
     }
 }
 
@@ -203,7 +206,7 @@ impl Execution {
         Err(Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
     }
 
-    /// Sets how long to wait for an unreachable agent. Unlike the default, [`DEFAULT_AGENT_TIMEOUT`], this limit also
+    /// Sets how long to wait for an unreachable agent. Unlike the client's limit for silent hosts, this one also
     /// applies while the cluster is down.
     #[must_use]
     pub fn giving_up_after(self, timeout: Duration) -> Self {
@@ -540,7 +543,7 @@ impl Execution {
                 Err(error) => error,
                 Ok(agent) => match tokio::time::timeout(timeout, send(agent, sent)).await {
                     Ok(Ok(response)) => {
-                        self.connection.lock().has_responded = true;
+                        self.record_response();
                         return Ok(response.into_inner());
                     }
                     Ok(Err(status)) => self.error_from_status(&status),
@@ -575,6 +578,15 @@ impl Execution {
         }
     }
 
+    /// Records that the agent has responded, and tells a user who was told of its silence.
+    fn record_response(&self) {
+        let mut connection = self.connection.lock();
+        connection.has_responded = true;
+        if std::mem::take(&mut connection.is_silence_announced) {
+            (self.client.warn)(&format!("the host of {} responds again", self.key.worker));
+        }
+    }
+
     /// Returns `true` if the agent may become reachable once the cluster recovers. Replicas relay no plain text, and a
     /// cluster that has never responded may not exist.
     fn may_depend_on_cluster(&self) -> bool {
@@ -590,6 +602,11 @@ impl Execution {
         };
 
         outage.record_failure(&self.client, &error, has_responded)?;
+        if let Some(notice) = outage.silence_notice(&self.client, &self.key.worker).filter(|_| has_responded)
+            && !std::mem::replace(&mut self.connection.lock().is_silence_announced, true)
+        {
+            (self.client.warn)(&notice);
+        }
         tracing::debug!(worker = %self.key.worker, %error, "the agent is not reachable; trying again");
         tokio::time::sleep(backoff.pause()).await;
 
@@ -613,7 +630,8 @@ impl Execution {
         if let Some(lease) = lease.filter(|lease| lease.execution_endpoint != connection.endpoint)
             && let Ok(found) = AgentConnection::new(&self.client, &self.key, lease.execution_endpoint)
         {
-            *connection = AgentConnection { has_responded, ..found };
+            connection.endpoint = found.endpoint;
+            connection.channel = found.channel;
         }
         Ok(())
     }

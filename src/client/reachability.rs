@@ -74,7 +74,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns the same errors as [`Client::acquire`]. Also fails if the worker cannot be replaced and its agent stays
-    /// unreachable for a minute, or for ten seconds while the cluster is in contact with it.
+    /// unreachable for five minutes, or for ten seconds while the cluster is in contact with it.
     pub async fn acquire_reachable(
         &self,
         acquire: &Acquire,

@@ -22,9 +22,11 @@ mod limits {
     pub(super) const CHUNK_BYTES: usize = 64 << 10;
     /// How long a job at its output limit waits for a reader that may never come.
     pub(super) const READER_GRACE_PERIOD: Duration = Duration::from_secs(10);
-    /// How long it waits for a reader that is expected, which covers a restart of the agent or the relaying replicas.
-    /// The wait is limited because the client may have been killed while another process renews the lease.
-    pub(super) const EXPECTED_READER_TIMEOUT: Duration = Duration::from_secs(120);
+    /// How long it waits for a reader that is expected: as long as clients wait for a silent host by default, plus the
+    /// time that they need to notice the silence. The wait is limited because the client may have been killed while
+    /// another process renews the lease.
+    pub(super) const EXPECTED_READER_TIMEOUT: Duration =
+        remuda_client::execution::DEFAULT_AGENT_TIMEOUT.saturating_add(Duration::from_secs(30));
 }
 
 /// Copies data from one of the job's output pipes to a stream.

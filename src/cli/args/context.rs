@@ -31,6 +31,7 @@ pub(crate) struct Context {
     ca: Option<PathBuf>,
     token_file: Option<PathBuf>,
     proxy: Option<ProxyUrl>,
+    host_timeout: Option<Duration>,
     /// The file that caches the current addresses of the cluster's replicas between runs. Only saved logins and
     /// services have one.
     replicas_file: Option<PathBuf>,
@@ -49,7 +50,7 @@ struct SelectedLogin {
 impl Context {
     /// Splits the parsed command line into the context and the subcommand.
     pub(crate) fn from_cli(cli: Cli) -> (Self, super::Command) {
-        let Cli { cluster, mut endpoints, ca, token_file, proxy, output, command, sources } = cli;
+        let Cli { cluster, mut endpoints, ca, token_file, proxy, host_timeout, output, command, sources } = cli;
         let login = select_login(cluster, sources);
         let mut replicas_file = service_manager::state_directory(&command).map(|it| it.join("replicas.json"));
         if let Ok(Some(selected)) = &login {
@@ -57,7 +58,7 @@ impl Context {
             replicas_file = replicas_file.or(Login::replicas_path(&selected.name).ok());
         }
         let stdin_text = OnceLock::new();
-        (Self { output, login, sources, endpoints, ca, token_file, proxy, replicas_file, stdin_text }, command)
+        (Self { output, login, sources, endpoints, ca, token_file, proxy, host_timeout, replicas_file, stdin_text }, command)
     }
 
     /// Returns the proxy's URL from `--proxy` or `REMUDA_PROXY`, or else `saved`. It may contain a password. Returns
@@ -98,9 +99,10 @@ impl Context {
     }
 
     /// Sets a child process's environment so that it connects to the same cluster as this process. Passes on only
-    /// the proxy if neither `--cluster` nor `REMUDA_CLUSTER` names a saved login.
+    /// the proxy and the host timeout if neither `--cluster` nor `REMUDA_CLUSTER` names a saved login.
     pub(crate) fn pass_cluster_to(&self, child: &mut std::process::Command) {
         child.envs(self.proxy.as_ref().map(|url| (Login::PROXY_VARIABLE, url.expose())));
+        child.envs(self.host_timeout.map(|limit| ("REMUDA_HOST_TIMEOUT", format!("{}ms", limit.as_millis()))));
         if let Ok(Some(selected)) = &self.login {
             child.env(Login::VARIABLE, &selected.name);
             for variable in Login::CONFLICTING_VARIABLES {
@@ -130,9 +132,14 @@ impl Context {
 
     pub(super) fn client_without_warning(&self) -> Result<Client, Failure> {
         let builder = self.client_builder(&self.endpoints)?;
-        self.replicas_file.iter().fold(builder, ClientBuilder::replicas_file).build().map_err(|error| {
+        let client = self.replicas_file.iter().fold(builder, ClientBuilder::replicas_file).build().map_err(|error| {
             let hint = self.client_setup_hint(error.message());
             Failure::Hinted { error, hint }
+        })?;
+
+        Ok(match self.host_timeout {
+            Some(timeout) => client.with_host_timeout(timeout),
+            None => client,
         })
     }
 

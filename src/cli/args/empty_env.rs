@@ -8,11 +8,12 @@ use clap::builder::Resettable;
 use remuda_client::endpoints;
 
 /// The variables that provide the defaults of flags.
-const FLAG_VARIABLES: [&str; 8] = [
+const FLAG_VARIABLES: [&str; 9] = [
     "REMUDA_CACERT",
     "REMUDA_CLUSTER",
     "REMUDA_ENDPOINTS",
     "REMUDA_GIT",
+    "REMUDA_HOST_TIMEOUT",
     "REMUDA_LEASE",
     "REMUDA_OUTPUT",
     "REMUDA_PROXY",

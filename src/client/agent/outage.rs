@@ -7,19 +7,23 @@
 //! While the cluster is down, no replica can relay a connection, so a failure says nothing about the agent. Leases do
 //! not expire during that time, and the agent's timeout starts again afterward.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use remuda_wire::v1;
+use tokio::time::Instant;
 
 use super::AGENT_ADDRESS;
 use crate::client::Client;
 use crate::error::{Error, Outcome};
 use crate::execution::DEFAULT_AGENT_TIMEOUT;
+use crate::name::WorkerId;
 
 /// How long an agent may fail to respond before the user is told. A quick restart takes less time.
 const WARNING_DELAY: Duration = Duration::from_secs(3);
 /// The time within which the cluster notices that an agent has stopped responding.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(10);
+/// How long the cluster may be down as well before the user is told.
+const CLUSTER_WARNING_DELAY: Duration = Duration::from_secs(60);
 /// The key in an error's metadata that marks an agent as reachable for the cluster but not for this client.
 const AGENT_CONNECTED: &str = "agent_connected";
 
@@ -61,10 +65,21 @@ impl AgentOutage {
         self.counted_since = Instant::now();
         self.is_agent_fine = false;
 
-        if !self.has_warned && self.began.elapsed() >= DEFAULT_AGENT_TIMEOUT {
+        if !self.has_warned && self.began.elapsed() >= CLUSTER_WARNING_DELAY {
             self.has_warned = true;
             (client.warn)("neither the job's agent nor the cluster responds; still trying");
         }
+    }
+
+    fn limit(&self, client: &Client) -> Duration {
+        self.timeout.or(client.host_timeout()).unwrap_or(DEFAULT_AGENT_TIMEOUT)
+    }
+
+    /// Tells the user what the client is waiting for. Returns `None` while the agent may merely be restarting.
+    pub(crate) fn silence_notice(&self, client: &Client, worker: &WorkerId) -> Option<String> {
+        let limit = format_limit(self.limit(client));
+        let notice = format!("the host of {worker} is silent; keeping the lease, and waiting for up to {limit}");
+        (self.counted_since.elapsed() >= FAILURE_DETECTION_DELAY).then_some(notice)
     }
 
     /// Records a failed attempt to reach the agent, and returns the final error if the caller should stop retrying. If
@@ -72,10 +87,10 @@ impl AgentOutage {
     pub(crate) fn record_failure(&mut self, client: &Client, error: &Error, has_responded: bool) -> Result<(), Error> {
         let has_timed_out = match self.timeout {
             Some(timeout) => self.began.elapsed() >= timeout,
-            None => self.counted_since.elapsed() >= DEFAULT_AGENT_TIMEOUT,
+            None => self.counted_since.elapsed() >= self.limit(client),
         };
         if has_timed_out {
-            return Err(error.clone());
+            return Err(error.clone().with_note(&format!("gave up after {}", format_limit(self.limit(client)))));
         }
 
         let failed_to_connect = !error.is_from_cluster() && error.outcome() == Outcome::Absent;
@@ -93,22 +108,47 @@ impl AgentOutage {
     }
 }
 
+fn format_limit(limit: Duration) -> String {
+    match limit.as_secs() {
+        seconds @ 60.. if seconds.is_multiple_of(60) => format!("{}m", seconds / 60),
+        _ => format!("{limit:?}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn cluster_outage_restarts_only_the_default_timeout() {
-        let client = Client::new(["127.0.0.1:1"]).unwrap();
+    /// Returns the seconds after which a client gives up on an agent that has responded before.
+    async fn seconds_until_failure(client: &Client, timeout: Option<Duration>, cluster_outage: u64) -> u64 {
+        let mut outage = AgentOutage::begin(timeout);
         let error = Error::agent_unreachable("no route");
-        let began = Instant::now().checked_sub(DEFAULT_AGENT_TIMEOUT).unwrap();
+        let mut seconds = 0;
 
-        for timeout in [None, Some(DEFAULT_AGENT_TIMEOUT)] {
-            let mut outage = AgentOutage { began, counted_since: began, ..AgentOutage::begin(timeout) };
-            assert!(outage.record_failure(&client, &error, true).is_err());
+        while outage.record_failure(client, &error, true).is_ok() {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            seconds += 1;
+            if seconds <= cluster_outage {
+                outage.observe_cluster_outage(client);
+            }
+        }
+        seconds
+    }
 
-            outage.observe_cluster_outage(&client);
-            assert_eq!(outage.record_failure(&client, &error, true).is_ok(), timeout.is_none());
+    #[tokio::test(start_paused = true)]
+    async fn only_the_limit_of_one_command_counts_while_the_cluster_is_down() {
+        let default = Client::new(["127.0.0.1:1"]).unwrap();
+        let patient = default.with_host_timeout(Duration::from_secs(900));
+        let explicit = Some(Duration::from_secs(30));
+
+        for (client, timeout, cluster_outage, expected) in [
+            (&default, None, 0, 300),
+            (&default, None, 400, 700),
+            (&patient, None, 0, 900),
+            (&patient, explicit, 0, 30),
+            (&patient, explicit, 400, 30),
+        ] {
+            assert_eq!(seconds_until_failure(client, timeout, cluster_outage).await, expected);
         }
     }
 }

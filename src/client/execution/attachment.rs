@@ -45,7 +45,7 @@ impl<'a> Attachment<'a> {
     /// future loses no output.
     ///
     /// # Errors
-    /// Fails if the agent refuses the request or stays unreachable for too long, which is one minute by default. The
+    /// Fails if the agent refuses the request or stays unreachable for too long, which is five minutes by default. The
     /// next call then tries again.
     pub async fn next(&mut self) -> Option<Result<Output, Error>> {
         loop {
@@ -101,7 +101,7 @@ impl<'a> Attachment<'a> {
             Err(_) => return Err(agent_timeout_error()),
         };
         self.outage = None;
-        self.execution.connection.lock().has_responded = true;
+        self.execution.record_response();
         let stream = self.stream.insert(stream);
         stream.message().await.map_err(|status| Error::from_status(&status))
     }

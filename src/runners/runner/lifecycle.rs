@@ -24,8 +24,7 @@ use crate::frontend::Frontend;
 use crate::http::CiServerError;
 use crate::source::CiSystem;
 
-/// The time to live of a runner's lease. It bounds how long `remuda runners` may be down without losing its jobs, and
-/// how long a job may run while its worker's agent is unreachable.
+/// The time to live of a runner's lease. It bounds how long `remuda runners` may be down without losing its jobs.
 pub(super) const LEASE_TTL: Duration = Duration::from_secs(5 * 60);
 /// The interval between checks of a runner's lease. Also the timeout for the first response from its agent.
 pub(super) const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use remuda_client::Lease;
-use remuda_client::execution::{Execution, Output};
+use remuda_client::execution::{DEFAULT_AGENT_TIMEOUT, Execution, Output};
 use remuda_daemon::display::short_name;
 use remuda_wire::v1::RenewalResult;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::describe::job_title;
-use super::lifecycle::{LEASE_CHECK_INTERVAL, LEASE_TTL, RETRY_DELAY, RunnerEnd, should_retry};
+use super::lifecycle::{LEASE_CHECK_INTERVAL, RETRY_DELAY, RunnerEnd, should_retry};
 use super::{ConditionTimer, Runner};
 use crate::engine::AutoscalingEngine;
 use crate::frontend::Frontend;
@@ -86,7 +86,9 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 since_lease_check.update_and_get_duration(false);
                 match self.check_lease(lease).await {
                     Some(Ok(standing)) => {
-                        runner.is_agent_silent.set(standing.agent_silent);
+                        if !runner.is_agent_silent.replace(standing.agent_silent) && standing.agent_silent {
+                            tracing::warn!("waiting for the silent host of {}", short_name(lease.worker().as_str()));
+                        }
                         standing.draining.iter().for_each(|_| runner.dismiss());
                     }
                     Some(Err(end)) => return end,
@@ -114,7 +116,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             let is_over = known.job.is_some() && !runner.has_running_job();
             let is_known_idle =
                 known.job.is_none() && !runner.may_have_job() && self.has_ci_server() && self.is_server_reachable();
-            let silence_timeout = if is_known_idle { RUNNER_EXIT_TIMEOUT } else { LEASE_TTL };
+            let host_timeout = self.client.host_timeout().unwrap_or(DEFAULT_AGENT_TIMEOUT);
+            let silence_timeout = if is_known_idle { RUNNER_EXIT_TIMEOUT.min(host_timeout) } else { host_timeout };
             if silent
                 .update_and_get_duration(runner.is_agent_silent.get())
                 .is_some_and(|time| is_over || time > silence_timeout)

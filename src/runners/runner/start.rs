@@ -79,7 +79,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     }
 
     /// Checks that the worker's agent responds, then prepares the job's root file system and uploads the runner
-    /// software. Without the check, calls to an unreachable agent would take a minute to time out.
+    /// software. Without the check, calls to an unreachable agent would take minutes to time out.
     async fn prepare_worker(&self, lease: &Lease) -> Result<(), String> {
         let execution = self.client.execution(lease.key()).map_err(|error| error.message().to_owned())?;
         if timeout(LEASE_CHECK_INTERVAL, execution.status()).await.is_err() {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use remuda_client::execution::DEFAULT_AGENT_TIMEOUT;
 use remuda_client::jobs::Logs;
 use remuda_client::{Client, Error, LeaseKey, reason};
 use remuda_wire::agent::v1::{ListCommandsResponse, ReadOutputResponse};
@@ -22,9 +23,8 @@ use crate::output::waiting;
 
 /// The interval at which a waiting job or an unresponsive host is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to retry an unresponsive host, which is longer than an agent restart takes. There is no limit while
-/// following a running job.
-const HOST_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to retry in case an agent is merely restarting, or a rejected token is being replaced.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time within which the cluster notices that an agent is down. If this process has never reached the agent by
 /// then, but the cluster still sees it as connected, the network between this machine and the agent is at fault.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ pub(super) struct JobReader {
     client: Client,
     pub(super) key: LeaseKey,
     logs: Option<Logs>,
-    /// Whether to keep waiting for as long as the job runs.
+    /// Whether the reader waits for the job to end.
     follows: bool,
     is_lost: bool,
     has_responded: bool,
@@ -125,7 +125,8 @@ impl JobReader {
 
     /// Tells the agent that all output of the command `id` has been stored, so that its host need not keep it.
     pub(super) async fn confirm_stored(&mut self, id: &str) {
-        self.follows = false;
+        // The user has the output, and should not wait for a host that falls silent now.
+        self.client = self.client.with_host_timeout(RESTART_TIMEOUT);
         if let Err(failure) = self.call(async |logs| logs.confirm_stored(id).await).await
             && failure.reason() != Some(reasons::OUTPUT_NOT_KEPT.name)
         {
@@ -133,10 +134,23 @@ impl JobReader {
         }
     }
 
+    /// Returns how long to wait for a silent host, given the state in which the job has `ended`, if it has. `None`
+    /// means until the cluster ends the job, which is how a running job is followed unless the user sets a limit.
+    fn silence_limit(&self, ended: Option<State>) -> Option<Duration> {
+        let chosen = self.client.host_timeout();
+        match ended {
+            None if self.follows => chosen,
+            // The cluster has given up on the host, so the waiting is over.
+            Some(State::Lost) => Some(RESTART_TIMEOUT),
+            None | Some(_) => chosen.or(Some(DEFAULT_AGENT_TIMEOUT)),
+        }
+    }
+
     async fn call<T>(&mut self, call: impl AsyncFn(&Logs) -> Result<T, Error>) -> Result<T, Failure> {
         let mut line = StatusLine::default();
         let mut since = None;
         let mut is_renewed = false;
+        let mut has_warned = false;
 
         loop {
             let logs = self.logs.take().map_or_else(|| self.client.logs(&self.key).map(Logs::with_confirmation), Ok);
@@ -163,7 +177,7 @@ impl JobReader {
                 |error: &Error| error.is(reasons::TOKEN_UNKNOWN.name) || error.is(reasons::TOKEN_EXPIRED.name);
             let job = match self.fetch_job().await {
                 // No replica relays for a rejected token. The delay leaves time to replace the token's file.
-                Err(error) if is_rejected(&error) && since.elapsed() > HOST_UNREACHABLE_TIMEOUT => {
+                Err(error) if is_rejected(&error) && since.elapsed() > RESTART_TIMEOUT => {
                     return Err(error.into());
                 }
                 job => job.ok().flatten(),
@@ -179,7 +193,8 @@ impl JobReader {
             let is_connected = job.as_ref().is_some_and(|job| !job.execution_endpoint.is_empty());
             let has_no_route = is_connected && !self.has_responded && since.elapsed() > FAILURE_DETECTION_DELAY;
 
-            if since.elapsed() > HOST_UNREACHABLE_TIMEOUT && (!self.follows || ended.is_some() || has_no_route) {
+            let limit = self.silence_limit(ended.map(Job::state));
+            if has_no_route || limit.is_some_and(|limit| since.elapsed() > limit) {
                 self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
                 let how = ended.map(|job| format!("; {}", jobs::describe_job_ending(job))).unwrap_or_default();
                 if !self.is_lost && cause.fact("agent_address").is_some() {
@@ -192,6 +207,9 @@ impl JobReader {
             let address = cause.fact("agent_address").filter(|address| *address != OUTBOUND_ONLY_ADDRESS);
             let address = address.map(|address| format!(" at {address}")).unwrap_or_default();
             line.show(&format!("{host} has not answered{address} for {}s", since.elapsed().as_secs()));
+            if since.elapsed() > FAILURE_DETECTION_DELAY && !std::mem::replace(&mut has_warned, true) {
+                print_note(format_args!("remuda: waiting for {host}, which is silent; --host-timeout limits the wait"));
+            }
             if let Some(job) = job {
                 self.key.execution_endpoint = job.execution_endpoint;
             }

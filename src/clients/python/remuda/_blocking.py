@@ -277,6 +277,7 @@ class Client:
         token: str | bytes | None = None,
         token_file: str | os.PathLike[str] | None = None,
         proxy: str | None = None,
+        host_timeout: float | None = None,
         holder: str = "",
     ) -> None:
         """Create a client. See `remuda.aio.Client` for the arguments."""
@@ -288,6 +289,7 @@ class Client:
             token=token,
             token_file=token_file,
             proxy=proxy,
+            host_timeout=host_timeout,
             holder=holder,
         )
 

@@ -45,6 +45,8 @@ from remuda.v1.lease_pb2 import (
     ReturnWorkerToPoolRequest,
 )
 
+# The seconds for which a job's silent host is waited for, unless the user chooses another limit.
+DEFAULT_HOST_TIMEOUT = 300.0
 # The timeout in seconds for checking an endpoint's cluster id, which a replica reports without consulting its leader.
 CHECK_TIMEOUT = 2.5
 # The response header in which a replica lists the client endpoints of all replicas, separated by commas.
@@ -152,6 +154,7 @@ class Cluster:
         token: Token | None = None,
         replicas_file: Path | None = None,
         proxy: Proxy | None = None,
+        host_timeout: float = DEFAULT_HOST_TIMEOUT,
     ) -> None:
         """Validate the settings. Connections are opened on first use."""
         self.token = token or Token()
@@ -163,6 +166,7 @@ class Cluster:
         self.channels = Channels(trust, proxy)
         self.requests = Requests()
         self.clock = LogClock()
+        self.host_timeout = host_timeout
         self._replica_checks = ReplicaChecks(self.endpoints)
 
         self._replicas_file = replicas_file

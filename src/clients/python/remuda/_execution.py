@@ -35,8 +35,6 @@ CALL_TIMEOUT = 20.0
 MIN_BYTES_PER_SECOND = 4 << 10
 # The timeout in seconds for opening the output stream.
 OPEN_TIMEOUT = 10.0
-# The seconds for which an unreachable agent is retried, which allows for a restart. The command keeps running meanwhile.
-AGENT_OUTAGE_TIMEOUT = 60.0
 MIN_RETRY_DELAY = 0.05
 MAX_RETRY_DELAY = 1.0
 # The timeouts for looking up the agent's endpoint. They are short, so that an unavailable cluster does not delay output.
@@ -248,7 +246,7 @@ class Execution:
                     if part.HasField("stderr"):
                         await self._outputs[1].write_chunk(part.stderr)
             except Error as exc:
-                outage = outage or Outage(AGENT_OUTAGE_TIMEOUT)
+                outage = outage or Outage(self._lease.cluster.host_timeout)
                 if not self._should_retry(outage, exc):
                     raise self._translate_error(exc) from None
             finally:
@@ -312,7 +310,7 @@ class Execution:
         timeout = CALL_TIMEOUT + request.ByteSize() // MIN_BYTES_PER_SECOND
         # Signals enforce the caller's timeouts, so they must not wait indefinitely.
         is_signal = isinstance(request, execution_pb2.SignalExecutionRequest)
-        outage = Outage(AGENT_OUTAGE_TIMEOUT, waits_for_cluster=not is_signal)
+        outage = Outage(self._lease.cluster.host_timeout, waits_for_cluster=not is_signal)
         delay = MIN_RETRY_DELAY
 
         while True:
@@ -344,6 +342,8 @@ class Execution:
     def _should_retry(self, outage: Outage, exc: Error) -> bool:
         if exc.is_passing:
             _agent.describe_failure(exc, self._lease.worker, self._lease.execution_endpoint)
+            if self._has_responded:
+                outage.announce(self._lease.worker)
         return outage.should_retry(exc, has_responded=self._has_responded)
 
     def _translate_error(self, exc: Error) -> Error:

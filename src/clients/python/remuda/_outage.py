@@ -41,6 +41,12 @@ class Outage:
             self._started_at = time.monotonic()
             self._is_agent_fine = False
 
+    def announce(self, worker: str) -> None:
+        """Say once what the client is waiting for, unless the agent may merely be restarting."""
+        if not self._has_warned and time.monotonic() - self._started_at >= FAILURE_DETECTION_DELAY:
+            self._has_warned = True
+            log.warning("the host of %s is silent; keeping the lease, and waiting for up to %gs", worker, self._timeout)
+
     def should_retry(self, exc: Error, *, has_responded: bool) -> bool:
         """Record a failure, and return whether another attempt is worthwhile."""
         elapsed = time.monotonic() - self._started_at

@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 
 from remuda import _fork
 from remuda._acquire import acquire
-from remuda._cluster import CallOptions, Cluster
+from remuda._cluster import DEFAULT_HOST_TIMEOUT, CallOptions, Cluster
 from remuda._endpoints import split
 from remuda._events import Events, set_start
 from remuda._image import IMAGE_LABEL, RegistryAuth, label_value, prepare_roots, root_request
@@ -35,7 +35,7 @@ from remuda._reach import replace_unreachable_workers, return_unused
 from remuda._return_by_job import return_by_job
 from remuda._timeouts import finish_cleanup
 from remuda._token import Token
-from remuda._variables import read_variable
+from remuda._variables import read_duration, read_variable
 from remuda._worker import Outcome, Worker, Workers
 from remuda.agent.v1.execution_pb2 import PrepareRootRequest
 from remuda.errors import Error, Interrupted, LeaseLost, invalid
@@ -105,6 +105,7 @@ class Client:
         token: str | bytes | None = None,
         token_file: str | os.PathLike[str] | None = None,
         proxy: str | None = None,
+        host_timeout: float | None = None,
         holder: str = "",
     ) -> None:
         """Create a client.
@@ -125,6 +126,9 @@ class Client:
         `proxy` is an HTTP proxy for replicas on other machines, as `http://[USER:PASSWORD@]HOST:PORT`, or "none". It
         defaults to REMUDA_PROXY, or else the proxy of the saved login.
 
+        `host_timeout` is the seconds to wait for a job's host that has stopped responding. The job keeps its lease
+        meanwhile. It defaults to REMUDA_HOST_TIMEOUT, or else to five minutes.
+
         `holder` is the name that is displayed with each lease. It defaults to `user@host`, as on the command line.
         """
         self._holder = holder or _default_holder()
@@ -133,6 +137,7 @@ class Client:
         # The argument is not reassigned, because pytest prints the values of arguments in a traceback.
         proxy_url = proxy or read_variable("REMUDA_PROXY") or (login.proxy if login else "") or "none"
         http_proxy = Proxy.parse(proxy_url)
+        host_timeout = _choose_host_timeout(host_timeout)
         if login:
             self._cluster = Cluster(
                 login.endpoints,
@@ -141,8 +146,11 @@ class Client:
                 token=login.token,
                 replicas_file=login.replicas_file,
                 proxy=http_proxy,
+                host_timeout=host_timeout,
             )
-            self._recreate = partial(type(self), cluster=login.name, fixed=fixed, proxy=proxy_url, holder=holder)
+            self._recreate = partial(
+                type(self), cluster=login.name, fixed=fixed, proxy=proxy_url, host_timeout=host_timeout, holder=holder
+            )
             return
         if not (token or token_file):
             token, token_file = read_variable("REMUDA_TOKEN"), read_variable("REMUDA_TOKEN_FILE") or None
@@ -151,7 +159,9 @@ class Client:
         value = endpoints or (from_environment if split(from_environment) else ENDPOINTS)
         ca = ca or read_variable("REMUDA_CACERT") or None
         endpoint_list = [value] if isinstance(value, str) else list(value)
-        self._cluster = Cluster(endpoint_list, fixed=fixed, ca=ca, token=Token(token, token_file), proxy=http_proxy)
+        self._cluster = Cluster(
+            endpoint_list, fixed=fixed, ca=ca, token=Token(token, token_file), proxy=http_proxy, host_timeout=host_timeout
+        )
         self._recreate = partial(
             type(self),
             endpoint_list,
@@ -160,6 +170,7 @@ class Client:
             token=token,
             token_file=token_file,
             proxy=proxy_url,
+            host_timeout=host_timeout,
             holder=holder,
         )
 
@@ -438,6 +449,15 @@ class Client:
     ) -> None:
         """Close the client."""
         await self.close()
+
+
+def _choose_host_timeout(given: float | None) -> float:
+    """Return the limit for silent hosts, from the client's argument, the environment or the default."""
+    seconds = read_duration("REMUDA_HOST_TIMEOUT") if given is None else given
+    if seconds is not None and not seconds >= 0:
+        message = f"host_timeout must be zero or more seconds, not {seconds}"
+        raise invalid(message)
+    return DEFAULT_HOST_TIMEOUT if seconds is None else seconds
 
 
 def _default_holder() -> str:

@@ -167,7 +167,7 @@ def test_worker_with_an_unreachable_agent_is_replaced(dead_endpoints, monkeypatc
 def test_a_job_is_returned_as_not_started_only_if_no_command_reached_the_agent(
     dead_endpoints, monkeypatch, agent, outcome, not_started
 ):
-    monkeypatch.setattr(_execution, "AGENT_OUTAGE_TIMEOUT", 0)
+    monkeypatch.setenv("REMUDA_HOST_TIMEOUT", "0s")
     exited = [execution_pb2.AttachExecutionResponse(exit=execution_pb2.ExitStatus())]
     started = [Refusal("UNAVAILABLE") if agent == "lost response" else execution_pb2.ExecuteResponse()]
     with Replica(Execute=started, AttachExecution=exited) as replica, remuda.connect(replica.endpoint) as client:

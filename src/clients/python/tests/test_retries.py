@@ -202,3 +202,17 @@ def test_writes_follow_the_leader_hint_and_acknowledge_responses():
             asyncio.run(run(other.endpoint))
     assert not other.requests["ReturnWorker"]
     assert [request.request.answered_below for request in leader.requests["ReturnWorker"]] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("argument", "variable", "expected"),
+    [(None, "", 300), (None, "1h 30m", 5400), (None, "'250ms'", 0.25), (0, "10m", 0), (None, "90", None), (-1, "", None)],
+)
+def test_host_timeout_comes_from_the_argument_or_the_environment(monkeypatch, argument, variable, expected):
+    monkeypatch.setenv("REMUDA_HOST_TIMEOUT", variable)
+    if expected is None:
+        with pytest.raises(Error, match="must be"):
+            connect("127.0.0.1:1", host_timeout=argument)
+    else:
+        with connect("127.0.0.1:1", host_timeout=argument) as client:
+            assert client._inner._cluster.host_timeout == expected

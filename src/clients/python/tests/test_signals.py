@@ -117,7 +117,7 @@ def test_a_timeout_retries_both_signals(monkeypatch):
 
 @pytest.mark.parametrize("cause", ["exit", "lost lease", "closed client", "outage limit"])
 def test_retries_end_without_an_error(cause, monkeypatch):
-    monkeypatch.setattr(_execution, "AGENT_OUTAGE_TIMEOUT", 0 if cause == "outage limit" else 600)
+    monkeypatch.setenv("REMUDA_HOST_TIMEOUT", "0s" if cause == "outage limit" else "10m")
     with restarting_agent(failures=float("inf")) as (agent, client, worker):
         process = worker.start(["server"])
         results = []
@@ -141,4 +141,4 @@ def test_an_interrupt_or_a_returned_worker_does_not_wait_for_the_agent():
             raise KeyboardInterrupt
         with worker.start(["server"]):
             worker.give_back()
-        assert time.monotonic() - began < _execution.AGENT_OUTAGE_TIMEOUT / 2
+        assert time.monotonic() - began < 30
