@@ -7,10 +7,9 @@
 //! While the cluster is down, no replica can relay a connection, so a failure says nothing about the agent. Leases do
 //! not expire during that time, and the agent's timeout starts again afterward.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use remuda_wire::v1;
-use tokio::time::Instant;
 
 use super::AGENT_ADDRESS;
 use crate::client::Client;
@@ -33,6 +32,8 @@ pub(crate) struct AgentOutage {
     began: Instant,
     /// The time since which failures count against the agent.
     counted_since: Instant,
+    /// The time since which the cluster has reported no problem with the agent.
+    connected_since: Instant,
     /// The timeout that the caller has chosen, if any. It also applies while the cluster is down.
     timeout: Option<Duration>,
     has_warned: bool,
@@ -45,7 +46,7 @@ impl AgentOutage {
     /// Starts tracking the failed attempts to reach an agent. `timeout` overrides the default.
     pub(crate) fn begin(timeout: Option<Duration>) -> Self {
         let now = Instant::now();
-        Self { began: now, counted_since: now, timeout, has_warned: false, is_agent_fine: false }
+        Self { began: now, counted_since: now, connected_since: now, timeout, has_warned: false, is_agent_fine: false }
     }
 
     /// Returns `true` if `error` says that the agent is running, but cannot be reached from this client.
@@ -57,12 +58,16 @@ impl AgentOutage {
     /// means that the lease has ended.
     pub(crate) fn observe(&mut self, lease: Option<&v1::Lease>) {
         let is_silent = lease.is_some_and(|lease| lease.agent_silent || lease.execution_endpoint.is_empty());
-        self.is_agent_fine = !is_silent && self.counted_since.elapsed() >= FAILURE_DETECTION_DELAY;
+        if is_silent {
+            self.connected_since = Instant::now();
+        }
+        self.is_agent_fine = self.connected_since.elapsed() >= FAILURE_DETECTION_DELAY;
     }
 
     /// Records that the cluster does not respond either, which may be why the agent cannot be reached.
     pub(crate) fn observe_cluster_outage(&mut self, client: &Client) {
         self.counted_since = Instant::now();
+        self.connected_since = self.counted_since;
         self.is_agent_fine = false;
 
         if !self.has_warned && self.began.elapsed() >= CLUSTER_WARNING_DELAY {
@@ -119,15 +124,22 @@ fn format_limit(limit: Duration) -> String {
 mod tests {
     use super::*;
 
+    /// Simulates the passing of time, by moving the outage's start times back.
+    fn advance(outage: &mut AgentOutage, time: Duration) {
+        for start in [&mut outage.began, &mut outage.counted_since, &mut outage.connected_since] {
+            *start -= time;
+        }
+    }
+
     /// Returns the seconds after which a client gives up on an agent that has responded before.
-    async fn seconds_until_failure(client: &Client, timeout: Option<Duration>, cluster_outage: u64) -> u64 {
+    fn seconds_until_failure(client: &Client, timeout: Option<Duration>, cluster_outage: u64) -> u64 {
         let mut outage = AgentOutage::begin(timeout);
         let error = Error::agent_unreachable("no route");
         let mut seconds = 0;
 
         while outage.record_failure(client, &error, true).is_ok() {
-            tokio::time::advance(Duration::from_secs(1)).await;
-            seconds += 1;
+            advance(&mut outage, Duration::from_secs(10));
+            seconds += 10;
             if seconds <= cluster_outage {
                 outage.observe_cluster_outage(client);
             }
@@ -135,7 +147,24 @@ mod tests {
         seconds
     }
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
+    async fn host_that_has_just_returned_is_not_taken_for_one_without_a_route() {
+        let client = Client::new(["127.0.0.1:1"]).unwrap();
+        let error = Error::agent_unreachable("no route").with_fact(AGENT_ADDRESS, "host:7500");
+        let connected = v1::Lease { execution_endpoint: "http://host:7500".into(), ..Default::default() };
+        let mut outage = AgentOutage::begin(None);
+
+        advance(&mut outage, Duration::from_secs(75));
+        outage.observe(Some(&v1::Lease { agent_silent: true, ..connected.clone() }));
+        outage.observe(Some(&connected));
+        assert!(outage.record_failure(&client, &error, false).is_ok());
+
+        advance(&mut outage, FAILURE_DETECTION_DELAY);
+        outage.observe(Some(&connected));
+        assert!(outage.record_failure(&client, &error, false).is_err());
+    }
+
+    #[tokio::test]
     async fn only_the_limit_of_one_command_counts_while_the_cluster_is_down() {
         let default = Client::new(["127.0.0.1:1"]).unwrap();
         let patient = default.with_host_timeout(Duration::from_secs(900));
@@ -148,7 +177,7 @@ mod tests {
             (&patient, explicit, 0, 30),
             (&patient, explicit, 400, 30),
         ] {
-            assert_eq!(seconds_until_failure(client, timeout, cluster_outage).await, expected);
+            assert_eq!(seconds_until_failure(client, timeout, cluster_outage), expected);
         }
     }
 }

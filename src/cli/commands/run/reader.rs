@@ -149,6 +149,7 @@ impl JobReader {
     async fn call<T>(&mut self, call: impl AsyncFn(&Logs) -> Result<T, Error>) -> Result<T, Failure> {
         let mut line = StatusLine::default();
         let mut since = None;
+        let mut disconnected_at = None;
         let mut is_renewed = false;
         let mut has_warned = false;
 
@@ -190,8 +191,11 @@ impl JobReader {
             let host = job.as_ref().map(|job| job.host.clone()).filter(|host| !host.is_empty());
             let host = host.unwrap_or_else(|| format!("the host of {}", short_name(self.key.worker.as_str())));
             let ended = job.as_ref().filter(|job| job.state() != State::Running);
-            let is_connected = job.as_ref().is_some_and(|job| !job.execution_endpoint.is_empty());
-            let has_no_route = is_connected && !self.has_responded && since.elapsed() > FAILURE_DETECTION_DELAY;
+            if job.as_ref().is_none_or(|job| job.execution_endpoint.is_empty()) {
+                disconnected_at = Some(Instant::now());
+            }
+            let connected_for = disconnected_at.unwrap_or(since).elapsed();
+            let has_no_route = !self.has_responded && connected_for > FAILURE_DETECTION_DELAY;
 
             let limit = self.silence_limit(ended.map(Job::state));
             if has_no_route || limit.is_some_and(|limit| since.elapsed() > limit) {

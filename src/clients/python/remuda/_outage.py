@@ -24,7 +24,7 @@ class Outage:
 
     def __init__(self, timeout: float, *, waits_for_cluster: bool = True) -> None:
         """Start a series that may last for `timeout` seconds. With `waits_for_cluster`, cluster outages do not count."""
-        self._started_at = time.monotonic()
+        self._started_at = self._connected_since = time.monotonic()
         self._timeout = timeout
         self._waits_for_cluster = waits_for_cluster
         self._has_warned = False
@@ -32,13 +32,14 @@ class Outage:
 
     def observe(self, lease: worker_pb2.Lease | None) -> None:
         """Record the cluster's view of the job's lease. `None` means that the lease has ended."""
-        is_silent = lease is not None and (lease.agent_silent or not lease.execution_endpoint)
-        self._is_agent_fine = not is_silent and time.monotonic() - self._started_at >= FAILURE_DETECTION_DELAY
+        if lease is not None and (lease.agent_silent or not lease.execution_endpoint):
+            self._connected_since = time.monotonic()
+        self._is_agent_fine = time.monotonic() - self._connected_since >= FAILURE_DETECTION_DELAY
 
     def observe_cluster_outage(self) -> None:
         """Record that the cluster does not respond either, which may be why the agent cannot be reached."""
         if self._waits_for_cluster:
-            self._started_at = time.monotonic()
+            self._started_at = self._connected_since = time.monotonic()
             self._is_agent_fine = False
 
     def announce(self, worker: str) -> None:
