@@ -146,11 +146,12 @@ groups:
         annotations:
           summary: 'Jobs wait too long for workers of {{ $labels.pool }}, or give up. Run `remuda needs` to see which.'
 
-      # This covers every problem that has no alert of its own.
+      # This covers every problem that has no alert of its own, except for jobs that fail by themselves.
       - alert: RemudaPoolDegraded
         expr: |
           remuda:pool_problems:max{
-            kind!~"NO_WORKERS|POOL_OUTAGE|HOSTS_.*|WORKERS_OUT_OF_SERVICE|AGENT_SILENT|POOL_TOO_SMALL|WAITS_IN_VAIN"
+            kind!~"NO_WORKERS|POOL_OUTAGE|HOSTS_.*|WORKERS_OUT_OF_SERVICE|AGENT_SILENT|POOL_TOO_SMALL|WAITS_IN_VAIN",
+            kind!~"REPLICAS_FULL|ALL_JOBS_FAILING"
           } > 0
         for: 1h
         labels:

@@ -179,6 +179,17 @@ impl Workers {
         &self.context
     }
 
+    /// Returns the workers whose last receipts are outdated, so that they must be checked again if they are free.
+    fn outdated(&self) -> Vec<String> {
+        let mut outdated = self.context.cleaner.outdated();
+        let unreported = self.handles.keys().filter(|name| self.context.link.has_unreported_route_problem(name));
+        outdated.extend(unreported.cloned());
+
+        outdated.sort();
+        outdated.dedup();
+        outdated
+    }
+
     /// Returns the progress of the cleaning runs that the next heartbeat must report.
     pub fn progress(&self) -> Vec<v1::RunProgress> {
         let progress_of = |handle: &WorkerHandle| {

@@ -31,6 +31,7 @@ use crate::confidentiality::is_loopback;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::{Lease, LeaseKey};
 use crate::name::WorkerId;
+use crate::returning::WorkerReturnError;
 use crate::route::UNIX_SOCKET_PREFIX;
 
 /// Timeouts and limits for replacing a worker whose agent is unreachable.
@@ -105,11 +106,11 @@ impl Client {
                                 drop(other);
                                 let cancelled = self.inner.cancellations.wait();
                                 let _ = tokio::time::timeout(limits::RETURN_TIMEOUT, cancelled).await;
-                                unused.return_worker().await;
+                                unused.return_unreachable().await;
                                 return Err(error);
                             }
 
-                            unused.return_worker().await;
+                            unused.return_unreachable().await;
                             break other.await.map_err(|_| error)?;
                         }
                         // Any response, even an error, shows that the agent is reachable.
@@ -128,7 +129,7 @@ impl Client {
 
             tried.push(granted);
             let mut first = std::mem::replace(&mut unused, UnusedLease::new(self, next, JobOutcome::Failure));
-            first.return_worker().await;
+            first.return_unreachable().await;
         }
     }
 
@@ -291,8 +292,7 @@ impl Client {
                 AgentReachability::Replaced(other) => {
                     let (mut silent, _) = std::mem::replace(entry, *other);
                     given_up(silent.lease.worker());
-                    silent.outcome = JobOutcome::Failure;
-                    silent.return_worker().await;
+                    silent.return_unreachable().await;
                 }
                 AgentReachability::Unreachable => break,
             }
@@ -381,7 +381,8 @@ impl Client {
                 return AgentReachability::Replaced(Box::new((unused, granted)));
             }
 
-            unused.return_worker().await;
+            // This job may not need its agents, and a firewall may keep it away from all that do not call back.
+            if granted.agent_calls_back { unused.return_unreachable().await } else { unused.return_worker().await }
             failed.push(granted);
             if !self.should_keep_searching(acquire, &failed).await {
                 break;
@@ -465,15 +466,21 @@ impl UnusedLease {
     }
 
     async fn return_worker(&mut self) {
-        if !self.is_held() {
-            return;
-        }
-        let returning = self.client.return_unused_or(self.lease.key(), self.outcome);
-        if !matches!(tokio::time::timeout(limits::RETURN_TIMEOUT, returning).await, Ok(Ok(_))) {
+        self.settle(self.client.return_unused_or(self.lease.key(), self.outcome)).await;
+        self.settled = true;
+    }
+
+    /// Returns the worker, and tells its pool that the agent did not respond.
+    async fn return_unreachable(&mut self) {
+        self.settle(self.client.return_unreachable(self.lease.key())).await;
+        self.settled = true;
+    }
+
+    async fn settle(&self, returning: impl Future<Output = Result<String, WorkerReturnError>>) {
+        if self.is_held() && !matches!(tokio::time::timeout(limits::RETURN_TIMEOUT, returning).await, Ok(Ok(_))) {
             tracing::warn!(worker = %self.lease.worker(), "could not return an unused worker; its lease will expire");
             self.client.stop_renewing(&self.lease);
         }
-        self.settled = true;
     }
 }
 

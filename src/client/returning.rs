@@ -169,6 +169,16 @@ impl Client {
         self.send_return(key, v1::ReturnWorkerRequest { not_started: true, ..return_request(key, fallback) }).await
     }
 
+    /// Starts returning a worker on which nothing was started because its agent did not respond. This is like
+    /// [`Client::return_unused`], but the pool also counts a job that failed to start, which shows in its status.
+    ///
+    /// # Errors
+    /// See [`WorkerReturnError`]. This method does not report cleaning failures.
+    pub async fn return_unreachable(&self, key: &LeaseKey) -> Result<String, WorkerReturnError> {
+        let request = return_request(key, JobOutcome::Failure);
+        self.send_return(key, v1::ReturnWorkerRequest { not_started: true, agent_unreachable: true, ..request }).await
+    }
+
     async fn send_return(&self, key: &LeaseKey, request: v1::ReturnWorkerRequest) -> Result<String, WorkerReturnError> {
         match self.write_return(request).await {
             Ok(answered) => {

@@ -367,6 +367,7 @@ impl Command {
             }
             Self::BeginReturn { outcome: JobOutcome::FailedDoNotReuse, .. } => limits::LARGE_EXIT_STATUS_LEVEL,
             Self::ReturnJob(job) if job.outcome == JobOutcome::FailedDoNotReuse => limits::LARGE_EXIT_STATUS_LEVEL,
+            Self::BeginReturn { outcome: JobOutcome::AgentUnreachable, .. } => limits::MISSED_JOBS_LEVEL,
             Self::OpenSessionWithDetails(..) => limits::OBLIGATIONS_LEVEL,
             Self::ReturnJob(_) => limits::SCHEDULERS_LEVEL,
             Self::OpenSession(open) if open.endpoint.is_empty() => limits::SCHEDULERS_LEVEL,

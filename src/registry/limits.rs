@@ -229,6 +229,9 @@ pub(crate) const POOL_ACTIVITY_LEVEL: u32 = 7;
 pub const ORDER_SOURCES_LEVEL: u32 = 8;
 /// The feature level that added the pool settings `lease.unique_job_ids` and `cleaning.wait_for_processes`.
 pub const OWN_SCHEDULER_LEVEL: u32 = 8;
+/// The feature level from which a pool records the jobs that could not reach their agents, keeps its record of missed
+/// jobs when workers come and go, and takes workers out of service whose agents cannot call back.
+pub const MISSED_JOBS_LEVEL: u32 = 8;
 /// The number of obligations at which a worker accepts no orders from further selections. They share the worker's row,
 /// which every change of its state rewrites.
 pub(crate) const OBLIGATIONS_PER_WORKER_MAX: usize = if cfg!(test) { 8 } else { 64 };

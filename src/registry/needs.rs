@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::id::{AgentId, PoolId, WorkerId};
+use crate::model::job::HOST_LABEL;
 use crate::model::worker::{AuditInfo, Cause, MaintenanceReason, Worker, WorkerState};
 use crate::scheduling::waiter::WaitKey;
 use crate::store::state::State;
@@ -117,7 +118,7 @@ pub enum NeedKind {
     AllJobsFailing,
     /// An agent is refused when it registers workers. The replicas track this outside the replicated state.
     WorkersRefused,
-    /// A replica could not relay a client's connection to an agent. Each replica tracks this on its own.
+    /// A job or a replica could not reach an agent, or an agent cannot call back.
     AgentUnreachable,
     /// Managed hosts cannot be started or deleted.
     HostsFailing,
@@ -130,10 +131,13 @@ pub enum NeedKind {
     ResourceShared,
     /// A worker stays in its pool, although its agent's settings name another.
     PoolChangePending,
-    /// The pool has no worker in service, and was not scaled to zero on purpose or has jobs that it does not serve.
+    /// The pool has no worker in service, although it has unretired workers or has missed a job.
     NoWorkers,
     /// A worker was offered again although a process that started during its lease still used its directories.
     OutsideProcesses,
+    /// Every replica is low on disk space, so none accepts a lease. The replicas track this outside the replicated
+    /// state.
+    ReplicasFull,
 }
 
 /// Additional details about a problem.
@@ -182,6 +186,7 @@ impl Need {
     pub fn harm(&self) -> u64 {
         let kind = match self.kind {
             // These rank highest, because they are the reason why jobs wait.
+            NeedKind::ReplicasFull => 9,
             NeedKind::PoolOutage | NeedKind::HostsFailing | NeedKind::HostsAwaitAdoption => 8,
             NeedKind::NoWorkers | NeedKind::PoolTooSmall => 7,
             NeedKind::WaitsInVain => 6,
@@ -201,6 +206,11 @@ impl State {
         self.pool_verdict(pool, self.log_time()).map(|verdict| verdict.needs).unwrap_or_default()
     }
 
+    /// Returns the name by which operators know a worker's host: its `host` label, or else the ID of its agent.
+    pub(crate) fn host_name(&self, worker: &Worker) -> Arc<str> {
+        self.labels(worker).get(HOST_LABEL).unwrap_or(&worker.agent.0).clone()
+    }
+
     /// Returns the problems with a pool's workers, probes and job keys.
     fn worker_problems(&self, pool: &PoolId) -> Vec<Need> {
         let mut found = Vec::from_iter(self.handover_problem(pool));
@@ -218,6 +228,11 @@ impl State {
             detail: Detail::Reason(outage.cause.clone()),
             ..need(NeedKind::PoolOutage, &"".into(), self.failing_worker_count(pool, &outage.cause), Some(outage.since))
         }));
+        let cut_off = self.failing_worker_count(pool, &MaintenanceReason::CallbackFailed);
+        if cut_off > 0 && !self.fails_on_most_workers(pool, &MaintenanceReason::CallbackFailed) {
+            let detail = Detail::Text("workers are in Maintenance, because their agent cannot call back".into());
+            found.push(Need { detail, ..need(NeedKind::AgentUnreachable, &"".into(), cut_off, None) });
+        }
         let streak = self.pool_failure_streak(pool);
         found.extend(streak.map(|streak| need(NeedKind::AllJobsFailing, &"".into(), streak.jobs, Some(streak.first))));
 
@@ -278,7 +293,12 @@ impl State {
         };
         let alone = (count == 1 && kind != NeedKind::AgentSilent).then(|| WorkerId::new(pool.clone(), name.clone()));
         let subject = alone.as_ref().map_or(subject, |worker| worker.name.clone());
-        let detail = alone.as_ref().and_then(|id| self.workers.get(id)).map(out_of_service_detail).unwrap_or_default();
+        let first = self.workers.get(&WorkerId::new(pool.clone(), name.clone()))?;
+        let detail = match kind {
+            NeedKind::AgentSilent => Detail::Text(format!("host {}", self.host_name(first)).into()),
+            _ if alone.is_some() => out_of_service_detail(first),
+            _ => Detail::Nothing,
+        };
         let since = Some(*since).filter(|since| *since != UNKNOWN_START);
         (count > 0).then(|| Need { kind, pool: pool.clone(), subject, detail, worker: alone, count, since })
     }

@@ -61,6 +61,8 @@ pub(crate) struct Runner {
     has_job_ended: Cell<bool>,
     /// Whether the worker's agent has stopped responding to the cluster.
     is_agent_silent: Cell<bool>,
+    /// Whether the runner could not start because the agent of its worker did not respond.
+    is_agent_unreachable: Cell<bool>,
     output: RefCell<RunnerOutput>,
     /// The job result that the runner has printed. It is used if the CI server reports none.
     printed_result: Cell<Option<JobResult>>,

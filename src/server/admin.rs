@@ -126,7 +126,8 @@ impl Listener for AdminListener {
 
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     if let Some(replica) = admin.replica.get() {
-        admin.metrics.refresh_for_scrape(&replica.node, replica.health.has_current_state());
+        let health = &replica.health;
+        admin.metrics.refresh_for_scrape(&replica.node, health.has_current_state(), health.accepts_leases());
     }
     remuda_transport::metrics_response(admin.metrics.text()).into_response()
 }

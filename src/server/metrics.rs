@@ -236,16 +236,16 @@ impl Metrics {
 
     /// Updates the gauges from the Raft node and the replicated state.
     pub fn refresh(&self, node: &Node) {
-        self.refresh_for_scrape(node, true);
+        self.refresh_for_scrape(node, true, true);
     }
 
     /// Updates the gauges, and leaves out those of pools unless this replica's state `is_current`. Queries take the
     /// maximum over all replicas, so one outdated value would override the correct ones.
-    pub(crate) fn refresh_for_scrape(&self, node: &Node, is_current: bool) {
+    pub(crate) fn refresh_for_scrape(&self, node: &Node, is_current: bool, accepts_leases: bool) {
         // Hold the lock so that a concurrent scrape cannot see a partial update.
         let _registry = self.registry.lock();
         self.replication.refresh(node);
-        self.pools.refresh(node, is_current);
+        self.pools.refresh(node, is_current, accepts_leases);
     }
 }
 

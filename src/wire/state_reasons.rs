@@ -129,6 +129,10 @@ state_reasons! {
             "The round-trip time between the worker's agent and the replicas is longer than the pool permits."
             "Check the network between them; the worker is checked again automatically. `remuda pool get --all` shows \
              health.round_trip_ms."
+        CallbackFailed CALLBACK_FAILED
+            "The worker's agent cannot open new connections to the replicas, so no job can reach it."
+            "`remuda worker get` shows the error. Check the agent's `proxy` setting and the firewall. The worker is \
+             checked again automatically."
         ProbeUnknown PROBE_UNKNOWN
             "A health probe of the pool could not tell whether the worker is healthy."
             "`remuda worker get` names the probe and shows what it reported. Fix the probe; the worker is checked \
@@ -273,10 +277,9 @@ state_reasons! {
              was reinstalled and its worker names belong to its previous agent."
             "Follow the advice in the DETAIL column of `remuda needs`. The agent tries again about every 30 seconds."
         AgentUnreachable AGENT_UNREACHABLE
-            "An agent is running, but a client could not reach it directly, and this replica could not relay the \
-             connection."
-            "Let the replicas reach the agent's `listen` port, or correct its `advertise` setting. The entry \
-             disappears after ten minutes without a failure."
+            "An agent is running, but a job could not reach it, or the agent cannot call the replicas back."
+            "Let the replicas reach the agent's `listen` port, or correct its `advertise` setting. If it uses \
+             callbacks, check its proxy and firewall. The entry disappears after 15 minutes without a failure."
         ProbeSuspended PROBE_SUSPENDED
             "A health probe failed on so many workers that the probe itself may be faulty. Its results are ignored \
              until it is resumed."
@@ -328,6 +331,9 @@ state_reasons! {
              `cleaning.folders`. That process can change the next job's files."
             "Set `cleaning.wait_for_processes = true` for the pool, unless its jobs wait for their own return from \
              inside those directories."
+        ReplicasFull REPLICAS_FULL
+            "Every replica has less free disk space than `storage.disk_reserve_bytes`, so no job can get a worker."
+            "Free up space on the disks that hold the replicas' `data_dir`. The replicas recover automatically."
     }
 }
 

@@ -25,6 +25,7 @@ use tonic::{Code, Response, Status, Streaming};
 
 mod callbacks;
 mod reports;
+mod route_check;
 #[cfg(test)]
 mod tests;
 
@@ -111,6 +112,11 @@ impl Link {
             interval.min(limits::MAX_HEARTBEAT_INTERVAL).saturating_sub(limits::USUAL_HEARTBEAT_INTERVAL) / 2;
         *self.allowance.lock() = allowance;
         self.client.endpoints().extend_probe_grace(allowance);
+    }
+
+    /// Returns the heartbeat interval to which the link has adapted.
+    fn heartbeat_interval(&self) -> Duration {
+        limits::USUAL_HEARTBEAT_INTERVAL + *self.allowance.lock() * 2
     }
 
     /// Returns the retry delays to use after a failed call or stream. They are longer in a cluster with many agents, so

@@ -448,6 +448,7 @@ impl SessionManager {
             end = self.watch(opened, &lag) => end,
             end = ended_elsewhere => end,
             end = retry => end,
+            never = self.workers.context().link.keep_checking_route() => never,
             () = moved => SessionEnd::AddressChanged,
         }
     }
@@ -498,7 +499,7 @@ impl SessionManager {
             watch_revision,
             watch_term,
             retired: self.workers.retired(),
-            recheck: self.workers.context().cleaner.outdated(),
+            recheck: self.workers.outdated(),
             // This must follow `retired`, so that it covers those workers' last jobs.
             unread_results: self.workers.context().cleaner.unread_results(),
         }

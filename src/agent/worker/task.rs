@@ -277,6 +277,7 @@ impl WorkerTask {
         self.run = Some((run, cancel.clone()));
         let cleaner = Arc::clone(&self.context.cleaner);
         let metrics = Arc::clone(&self.context.metrics);
+        let link = Arc::clone(&self.context.link);
         let gate = Arc::clone(&self.gate);
 
         // The span has the highest level, so that a log of only warnings and errors still names the job.
@@ -294,12 +295,15 @@ impl WorkerTask {
             drop(gate.lock().await);
             let started_at = Instant::now();
             let cleaning = tokio::spawn(cleaner.clean(&name, &assigned, cancel).in_current_span());
-            let receipt = cleaning.await.unwrap_or_else(|error| {
+            let mut receipt = cleaning.await.unwrap_or_else(|error| {
                 tracing::error!(worker = name, run, %error, "cleaning run stopped because of a bug in the agent");
                 None
             });
             let elapsed = started_at.elapsed();
             metrics.run_ended(&assigned.plan, receipt.as_ref());
+            if let Some(receipt) = &mut receipt {
+                link.report_route(&name, receipt);
+            }
             tracing::info!(worker = name, run, ?elapsed, receipt = receipt.is_some(), "cleaning run ended");
             drop(slot);
             if let Some(inputs) = inputs.upgrade() {

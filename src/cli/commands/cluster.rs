@@ -135,7 +135,7 @@ fn check_is_settled(status: &GetClusterStatusResponse) -> Result<(), Failure> {
 
 /// Describes the replicas that cannot serve calls, or returns `None` if all can.
 pub(super) fn describe_unavailable_replicas(status: &GetClusterStatusResponse) -> Option<String> {
-    const AVAILABILITY_CHECKS: [&str; 3] = [reasons::NO_LEADER.name, "NO_SPARE", "OUT_OF_STEP"];
+    const AVAILABILITY_CHECKS: [&str; 4] = [reasons::NO_LEADER.name, "NO_SPARE", "OUT_OF_STEP", reasons::DISK_LOW.name];
     let mut status = status.clone();
     status.checks.retain(|check| AVAILABILITY_CHECKS.contains(&check.name.as_str()));
     match check_health(&status, true) {

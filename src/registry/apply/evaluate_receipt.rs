@@ -15,7 +15,7 @@ use crate::limits;
 use crate::model::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
 use crate::model::health::{HealthAssessment, Measures, MissedMeasurement};
 use crate::model::plan::{
-    CheckOutcome, EncodedReceipt, Evidence, OUTSIDE_PROCESSES_STEP, OUTSIDE_PROCESSES_UNSUPPORTED, PlanStep,
+    CALLBACK_CHECK, CheckOutcome, EncodedReceipt, Evidence, OUTSIDE_PROCESSES_STEP, OUTSIDE_PROCESSES_UNSUPPORTED, PlanStep,
     ReceiptView, StepKind, StepOutcome, StepView,
 };
 use crate::model::pool::PoolSpec;
@@ -54,6 +54,8 @@ pub(super) struct ReceiptCriteria<'a> {
     pub(super) missed: MissedThresholds,
     /// The kind of agent that wrote the receipt.
     pub(super) source: ReceiptSource,
+    /// The cluster's feature level.
+    pub(super) feature_level: u32,
 }
 
 /// The kind of agent that wrote a receipt, which decides what the receipt must contain.
@@ -86,7 +88,9 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCrite
     } else {
         HealthAssessment { first: None, missed: MissedThresholds::default() }
     };
-    let unhealthy = failed_probe(receipt, criteria).or_else(|| first.map(|miss| threshold_failure(miss, criteria)));
+    let unhealthy = failed_probe(receipt, criteria)
+        .or_else(|| first.map(|miss| threshold_failure(miss, criteria)))
+        .or_else(|| failed_callback(receipt, criteria));
     ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
 }
 
@@ -203,6 +207,23 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Opt
     })
 }
 
+/// Returns a failing evaluation if the agent reports that it cannot call back.
+fn failed_callback(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
+    // A pool may have a probe of the same name, which is evaluated like any other.
+    let is_pools_probe = || criteria.spec.plan.probes.iter().any(|probe| *probe.name == *CALLBACK_CHECK);
+    let failed = receipt.checks.iter().find(|it| it.name == CALLBACK_CHECK && it.outcome == CheckOutcome::Failed)?;
+    if criteria.feature_level < limits::MISSED_JOBS_LEVEL || is_pools_probe() {
+        return None;
+    }
+
+    Some(ReceiptEvaluation {
+        verdict: Verdict::Unhealthy(MaintenanceReason::CallbackFailed),
+        evidence: Some(Evidence(failed.evidence.to_owned())),
+        culprit: None,
+        missed: criteria.missed,
+    })
+}
+
 /// Returns the reason with which a worker goes to Maintenance when this cleaning step fails.
 fn maintenance_reason_for_step(step: &PlanStep) -> MaintenanceReason {
     match &step.kind {
@@ -309,6 +330,7 @@ mod tests {
             breakers: NO_BREAKERS,
             missed,
             source: ReceiptSource::Host,
+            feature_level: limits::FEATURE_LEVEL,
         }
     }
 

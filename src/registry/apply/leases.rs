@@ -119,9 +119,15 @@ impl Entry<'_> {
         outcome: JobOutcome,
         exit_code: Option<u8>,
     ) -> Result<Outcome, Refusal> {
+        let is_missed = outcome == JobOutcome::AgentUnreachable;
+        if is_missed {
+            self.require_feature_level(limits::MISSED_JOBS_LEVEL)?;
+        }
+        let outcome = if is_missed { JobOutcome::NotStarted } else { outcome };
         if outcome == JobOutcome::NotStarted {
             self.require_feature_level(limits::AVAILABILITY_LEVEL)?;
         }
+
         let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         let lease = worker.lease();
@@ -139,6 +145,9 @@ impl Entry<'_> {
             return Ok(Outcome::ReturnBegun { worker: id.clone(), return_id });
         }
 
+        if is_missed {
+            self.record_unreachable_agent(id);
+        }
         let details = LeaseEndDetails { outcome: Some(outcome), exit_code, ..LeaseEndDetails::by_holder() };
         let return_id = self.end_lease(id, Cause::Returned, details);
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })

@@ -233,6 +233,7 @@ impl Entry<'_> {
             breakers: &self.state.pools.get(pool).expect("every worker has a pool").breakers,
             missed: worker.missed_thresholds(),
             source: self.receipt_source(worker),
+            feature_level: self.state.feature_level(),
         }
     }
 

@@ -1,7 +1,7 @@
-//! The record that a pool keeps of jobs and workers that have left it.
+//! The record that a pool keeps of its past jobs, above all of those that failed to start.
 //!
-//! A pool without workers and without a queue may be idle on purpose, or may be failing every job. This record lets the
-//! pool's verdict tell the two apart. No command's result depends on it.
+//! A job is *missed* if its wait expired for lack of workers, or if its worker's agent did not respond. The pool's
+//! status follows from the recent misses. No command's result depends on this record.
 
 use std::sync::Arc;
 
@@ -15,18 +15,20 @@ use crate::store::extensions::{Extensions, extension_fields};
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
-/// How long a job that was turned away counts against its pool. It bridges the gaps between occasional jobs, and is
-/// too short for a single job to fire the alert about a small pool.
-const TURNED_AWAY_REPORTED_FOR: Millis = Millis::mins(15);
+/// How long a missed job counts against its pool. It bridges the gaps between occasional jobs, and is too short for a
+/// single job to fire the alert about a small pool.
+const MISS_REPORTED_FOR: Millis = Millis::mins(15);
 
 /// A pool's record of past jobs and workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PoolActivity {
     /// The latest series of jobs whose wait expired while no matching worker was free.
     pub(crate) turned_away: Option<TurnedAway>,
-    /// The reason and time of the most recent retirement that left the pool without workers.
+    /// The reason and time of the most recent retirement that left the pool without workers. Only feature level 7
+    /// writes it, and nothing depends on it.
     pub(crate) emptied: Option<(RetiredReason, LogTime)>,
-    /// Whether the last working worker failed its checks, and none has passed since.
+    /// Whether the last working worker failed its checks, and none has passed since. This too is only stored
+    /// for feature level 7.
     pub(crate) is_failing: bool,
     pub(crate) ended_jobs: JobTotals,
     pub(crate) extensions: Extensions<PoolActivityExtensions>,
@@ -38,6 +40,8 @@ extension_fields! {
     PoolActivityExtensions {
         /// The latest processes that a cleaning found but did not wait for.
         1 => outside_processes: Option<OutsideProcesses>,
+        /// The latest series of jobs whose worker's agent did not respond.
+        2 => unreachable: Option<UnreachableJobs>,
     }
 }
 
@@ -49,6 +53,16 @@ pub(crate) struct OutsideProcesses {
     /// The agent's description of the processes.
     pub(crate) evidence: Evidence,
     pub(crate) at: LogTime,
+}
+
+/// A series of jobs that could not reach the agents of their workers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UnreachableJobs {
+    pub(crate) jobs: u64,
+    pub(crate) first: LogTime,
+    pub(crate) last: LogTime,
+    /// The host that the last job could not reach.
+    pub(crate) host: Arc<str>,
 }
 
 /// A series of jobs that gave up waiting for a worker.
@@ -81,7 +95,12 @@ pub struct JobTotals {
 impl PoolActivity {
     /// Returns the jobs that were turned away, or `None` if the last of them no longer counts.
     pub(crate) fn recently_turned_away(&self, now: LogTime) -> Option<&TurnedAway> {
-        self.turned_away.as_ref().filter(|series| now < series.last + TURNED_AWAY_REPORTED_FOR)
+        self.turned_away.as_ref().filter(|series| now < series.last + MISS_REPORTED_FOR)
+    }
+
+    /// Returns the jobs that could not reach their agents, or `None` if the last of them no longer counts.
+    pub(crate) fn recently_unreachable(&self, now: LogTime) -> Option<&UnreachableJobs> {
+        self.extensions.unreachable.as_ref().filter(|series| now < series.last + MISS_REPORTED_FOR)
     }
 }
 

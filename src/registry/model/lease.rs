@@ -70,6 +70,9 @@ pub enum JobOutcome {
     /// The worker must not be used again, and the job failed with an exit status that is too large to be stored.
     /// Requires feature level 7.
     FailedDoNotReuse,
+    /// The holder started nothing, because the worker's agent did not respond. The pool counts a missed job, and the
+    /// lease then ends as `NotStarted`. Requires feature level 8.
+    AgentUnreachable,
 }
 
 /// A statement by a job or its holder that the worker is unfit for further use. Later variants take precedence over
@@ -86,7 +89,7 @@ impl JobOutcome {
     /// Returns the declaration that the worker is broken or not reusable, if this job outcome implies one.
     pub const fn declares(self) -> Option<Declaration> {
         match self {
-            Self::Success | Self::Failure | Self::NotStarted => None,
+            Self::Success | Self::Failure | Self::NotStarted | Self::AgentUnreachable => None,
             Self::Broken => Some(Declaration::Broken),
             Self::DoNotReuse | Self::FailedDoNotReuse => Some(Declaration::DoNotReuse),
         }

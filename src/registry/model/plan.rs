@@ -28,6 +28,9 @@ pub use encoded::{CheckView, EncodedReceipt, ReceiptView, StepView};
 /// directories. The agent adds this step to every plan with such directories, and counts the processes as left.
 pub const OUTSIDE_PROCESSES_STEP: &str = "outside-processes";
 
+/// The name of the failed health check that an agent adds to its receipts while it cannot call back.
+pub const CALLBACK_CHECK: &str = "remuda-callback";
+
 /// The explanation for a cleaning that fails because its receipt lacks [`OUTSIDE_PROCESSES_STEP`].
 pub const OUTSIDE_PROCESSES_UNSUPPORTED: &str = "cleaning.wait_for_processes needs an agent of release 0.6.0 or later";
 

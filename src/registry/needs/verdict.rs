@@ -1,9 +1,20 @@
 //! Decides whether a pool can run a job. `remuda needs`, the console, the metrics and the alerts all show this verdict,
 //! and have no rules of their own.
 //!
+//! The status follows from the pool's workers and from its [missed jobs](crate::model::activity). A job that has waited
+//! for `hosts.max_wait` counts as missed too. The list of problems only explains the status.
+//!
+//! | a worker in service | unretired workers, and no host can be added | a recent miss | status |
+//! |---|---|---|---|
+//! | no | yes | any | `Unable` |
+//! | no | no | yes | `Unable` |
+//! | no | no | no | `ScaledToZero`, or `Busy` while a job waits |
+//! | yes | any | yes | `Degraded` |
+//! | yes | any | no | `Serving`, or `Busy` if a job would have to wait |
+//!
 //! # Invariants
 //!
-//! * A verdict lists problems if and only if its status is `Degraded` or `Unable`.
+//! * A verdict with the status `Degraded` or `Unable` lists a problem.
 
 use std::sync::Arc;
 
@@ -11,9 +22,8 @@ use super::{Detail, Impediment, MAX_LISTED_PROBLEMS, Need, NeedKind};
 use crate::id::{PoolId, WaiterId};
 use crate::model::activity::{PoolActivity, TurnedAway};
 use crate::model::pool::Pool;
-use crate::model::worker::{RetiredReason, StateKind};
+use crate::model::worker::StateKind;
 use crate::scheduling::queue::count_in_service;
-use crate::scheduling::selector::Selector;
 use crate::store::index::PoolIndex;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
@@ -23,11 +33,11 @@ use crate::time::{LogTime, Millis};
 pub enum PoolStatus {
     /// A worker is free.
     Serving,
-    /// The pool has no workers on purpose, and no job wants one.
+    /// The pool has no workers, and no job has wanted one recently.
     ScaledToZero,
     /// A job has to wait for a worker, but none has waited too long.
     Busy,
-    /// The pool has workers in service or can get them, but something needs attention.
+    /// The pool has workers in service, but a job has recently failed to start or has waited too long.
     Degraded,
     /// No job can start.
     Unable,
@@ -61,9 +71,10 @@ pub struct PoolVerdict {
 }
 
 impl PoolVerdict {
-    /// Returns the kind of the most harmful problem, or `None` if nothing needs attention.
+    /// Returns the kind of the most harmful problem, or `None` unless the status is `Degraded` or `Unable`.
     pub fn reason(&self) -> Option<NeedKind> {
-        self.needs.iter().max_by_key(|need| need.harm()).map(|need| need.kind)
+        let worst = self.needs.iter().max_by_key(|need| need.harm());
+        worst.filter(|_| self.status >= PoolStatus::Degraded).map(|need| need.kind)
     }
 
     /// Returns `true` if the pool has a problem of this kind.
@@ -80,7 +91,6 @@ impl State {
             pool: self.pool(pool)?,
             index: self.index.pools.get(pool)?,
             activity: self.activity.get(pool).cloned().unwrap_or_default(),
-            host_problems: self.host_problems(pool),
             now,
         };
         Some(assessment.into_verdict())
@@ -93,7 +103,6 @@ struct Assessment<'a> {
     pool: &'a Pool,
     index: &'a PoolIndex,
     activity: PoolActivity,
-    host_problems: Vec<Need>,
     now: LogTime,
 }
 
@@ -106,6 +115,8 @@ struct QueueSummary {
     eligible: u64,
     /// The arrival of the oldest eligible request.
     oldest_eligible: Option<LogTime>,
+    /// The arrival of the oldest request that too few workers match.
+    oldest_unsatisfiable: Option<LogTime>,
     /// One problem for each group of identical requests that too few workers match.
     unsatisfiable: Vec<Need>,
 }
@@ -113,91 +124,53 @@ struct QueueSummary {
 impl Assessment<'_> {
     fn into_verdict(self) -> PoolVerdict {
         let queue = self.summarize_queue();
-        let has_workers = self.has_workers();
-        let is_unable = !has_workers && !self.may_be_without_workers(&queue);
+        let status = self.status(&queue);
+        let host_problems = self.state.host_problems(&self.pool.id);
 
-        let shortage = if is_unable {
+        let shortage = if status == PoolStatus::Unable {
             // An outage or a problem with the hosts already says why there are no workers.
-            let is_explained = !self.host_problems.is_empty() || self.state.pool_outage(&self.pool.id).is_some();
+            let is_explained = !host_problems.is_empty() || self.state.pool_outage(&self.pool.id).is_some();
             (!is_explained).then(|| self.no_workers_problem())
         } else {
             self.small_pool_problem(&queue)
         };
-        let has_free_worker = self.count(StateKind::Available) > 0;
 
         let mut needs = queue.unsatisfiable;
         needs.extend(shortage);
-        needs.extend(self.host_problems);
+        needs.extend(self.unreachable_agent_problem());
+        needs.extend(host_problems);
         needs.extend(self.state.worker_problems(&self.pool.id));
-
-        let status = if is_unable {
-            PoolStatus::Unable
-        } else if !needs.is_empty() {
-            PoolStatus::Degraded
-        } else if has_free_worker && queue.eligible == 0 {
-            PoolStatus::Serving
-        } else if has_workers || queue.oldest.is_some() {
-            PoolStatus::Busy
-        } else {
-            PoolStatus::ScaledToZero
-        };
         PoolVerdict { status, needs, oldest_wait: queue.oldest.map(|arrival| self.now.since(arrival)) }
     }
 
-    /// Returns `true` if the pool's lack of workers is intended, and has not harmed a job.
-    fn may_be_without_workers(&self, queue: &QueueSummary) -> bool {
-        // An autoscaler needs time to react, so jobs that gave up count only once their waits span `hosts.max_wait`.
-        let turned_away = self.activity.recently_turned_away(self.now);
-        let has_failed_jobs = !queue.unsatisfiable.is_empty()
-            || turned_away.is_some_and(|series| series.last.since(series.first) >= self.pool.spec.hosts.max_wait);
-        if has_failed_jobs || !self.host_problems.is_empty() || self.state.pool_outage(&self.pool.id).is_some() {
-            return false;
+    fn status(&self, queue: &QueueSummary) -> PoolStatus {
+        let has_missed = self.activity.recently_turned_away(self.now).is_some()
+            || self.activity.recently_unreachable(self.now).is_some()
+            || queue.oldest_eligible.into_iter().chain(queue.oldest_unsatisfiable).any(|at| self.is_overdue(at));
+        // After a miss, new workers count only once they pass, so that the pool does not seem to recover each time that
+        // a broken host is replaced.
+        let has_workers =
+            self.index.working_count() > 0 || (self.index.impeded_count(Impediment::Unchecked) > 0 && !has_missed);
+
+        match (has_workers, has_missed) {
+            (false, false) if self.may_scale_out() && queue.oldest.is_none() => PoolStatus::ScaledToZero,
+            (false, false) if self.may_scale_out() => PoolStatus::Busy,
+            (false, _) => PoolStatus::Unable,
+            (true, true) => PoolStatus::Degraded,
+            (true, false) if self.count(StateKind::Available) > 0 && queue.eligible == 0 => PoolStatus::Serving,
+            (true, false) => PoolStatus::Busy,
         }
-
-        let has_ended_badly = self.activity.is_failing || self.unplanned_retirement().is_some();
-        self.can_get_managed_host() || (self.index.non_retired_count() == 0 && !has_ended_badly)
     }
 
-    /// Returns `true` if a worker can be expected to take the next job. In a failing pool, new workers count only once
-    /// they pass, so that the pool does not seem to recover each time that a broken host is replaced.
-    fn has_workers(&self) -> bool {
-        self.index.working_count() > 0
-            || (self.index.impeded_count(Impediment::Unchecked) > 0 && !self.activity.is_failing)
-    }
-
-    /// Returns `true` if the pool's controller is starting a host, or can add or replace one.
-    fn can_get_managed_host(&self) -> bool {
-        let max = self.pool.spec.hosts.max;
-        max > 0
-            && (self.state.host_count(&self.pool.id) < max
-                || self.index.non_retired_count() == 0
-                || self.state.starting_hosts(&self.pool.id, &Selector::default()) > 0)
-    }
-
-    /// Returns `true` if the pool has no workers, but an autoscaler is likely to start some for a waiting job.
-    fn expects_autoscaler(&self) -> bool {
-        let was_scaled_in =
-            self.index.non_retired_count() == 0 && matches!(self.activity.emptied, Some((RetiredReason::Departed, _)));
-        !self.has_workers() && self.host_problems.is_empty() && (was_scaled_in || self.can_get_managed_host())
-    }
-
-    /// Describes how the pool lost its last worker, and gives the time. Returns `None` if the pool still has workers,
-    /// or if an operator or the worker's agent removed it.
-    fn unplanned_retirement(&self) -> Option<(&'static str, LogTime)> {
-        let (reason, at) = self.activity.emptied.filter(|_| self.index.non_retired_count() == 0)?;
-        let description = match reason {
-            RetiredReason::Spent => "all workers are retired, and the last one reached max_uses or max_age",
-            RetiredReason::DoNotReuse => "all workers are retired, and the last one was declared not reusable",
-            RetiredReason::Lost => "all workers are retired, and the last one was lost",
-            RetiredReason::Operator | RetiredReason::Departed => return None,
-        };
-        Some((description, at))
+    /// Returns `true` if the pool is empty, so that an autoscaler may fill it, or can get another managed host.
+    fn may_scale_out(&self) -> bool {
+        self.index.non_retired_count() == 0 || self.state.host_count(&self.pool.id) < self.pool.spec.hosts.max
     }
 
     fn summarize_queue(&self) -> QueueSummary {
         let Self { state, index, pool: Pool { id: pool, .. }, .. } = self;
         let waiter = |id: Option<WaiterId>| state.waiters.get(&id?);
-        let expects_autoscaler = self.expects_autoscaler();
+        let expects_autoscaler = index.working_count() == 0 && self.may_scale_out();
         let mut summary = QueueSummary::default();
 
         for (queue_key @ (key, wanted), queue) in &index.wait_queues {
@@ -214,6 +187,7 @@ impl Assessment<'_> {
             let count = queue.waiters.len() as u64;
             let wanted = u64::from(*wanted);
             if count_in_service(&state.matching_worker_counts(pool, index, key, queue)) < wanted {
+                summary.oldest_unsatisfiable = summary.oldest_unsatisfiable.into_iter().chain([oldest.queued_at]).min();
                 if summary.unsatisfiable.len() < MAX_LISTED_PROBLEMS {
                     let detail = Detail::Wanted(key.clone(), wanted);
                     let need = self.need(NeedKind::WaitsInVain, detail, count, Some(oldest.queued_at));
@@ -233,24 +207,26 @@ impl Assessment<'_> {
         summary
     }
 
-    /// Reports that jobs wait too long, or that they have given up and no worker is free for them yet.
+    /// Reports that jobs wait too long, or have recently given up.
     fn small_pool_problem(&self, queue: &QueueSummary) -> Option<Need> {
         if queue.oldest_eligible.is_some_and(|arrival| self.is_overdue(arrival)) {
             return Some(self.need(NeedKind::PoolTooSmall, Detail::Nothing, queue.eligible, queue.oldest_eligible));
         }
         let series = self.activity.recently_turned_away(self.now)?;
-        let mut free_classes = self.index.best_free.values().map(|class| &self.index.classes[class]);
-        if free_classes.any(|class| series.selector.matches(&class.labels)) {
-            return None;
-        }
-
         let detail = Detail::Text(describe_turned_away(series).into());
         Some(self.need(NeedKind::PoolTooSmall, detail, series.jobs, Some(series.first)))
     }
 
+    /// Reports the jobs that have recently failed to reach their agents.
+    fn unreachable_agent_problem(&self) -> Option<Need> {
+        let series = self.activity.recently_unreachable(self.now)?;
+        let detail = Detail::Text("a job did not start there, because the agent did not respond".into());
+        let need = self.need(NeedKind::AgentUnreachable, detail, series.jobs, Some(series.first));
+        Some(Need { subject: series.host.clone(), ..need })
+    }
+
     /// Reports that no worker is in service, and what has become of the workers.
     fn no_workers_problem(&self) -> Need {
-        let retirement = self.unplanned_retirement();
         let turned_away = self.activity.recently_turned_away(self.now);
         let impeded = |impediment| self.index.impeded_count(impediment);
         let absent = [
@@ -263,13 +239,12 @@ impl Assessment<'_> {
         let absent = absent.iter().filter(|(count, _)| *count > 0);
         let mut parts: Vec<_> = absent.map(|(count, state)| format!("{count} {state}")).collect();
         if parts.is_empty() {
-            let otherwise =
-                if self.activity.is_failing { "the last worker failed its checks" } else { "no agent offers a worker" };
-            parts.push(retirement.map_or(otherwise, |(description, _)| description).to_owned());
+            let has_retired = self.count(StateKind::Retired) > 0;
+            parts.push(if has_retired { "all workers are retired" } else { "no agent offers a worker" }.to_owned());
         }
         parts.extend(turned_away.map(describe_turned_away));
 
-        let since = retirement.map(|(_, at)| at).or(turned_away.map(|series| series.first));
+        let since = turned_away.map(|series| series.first);
         let workers = self.index.counts.iter().sum();
         self.need(NeedKind::NoWorkers, Detail::Text(parts.join("; ").into()), workers, since)
     }

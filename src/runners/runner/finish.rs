@@ -102,6 +102,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         tokio::join!(self.publish_result(lease, known), sleep(keep));
 
         let return_worker = async || match is_unused {
+            true if runner.is_agent_unreachable.get() => self.client.return_unreachable(lease.key()).await,
             true => self.client.return_unused(lease.key()).await,
             false => self.client.begin_return_with_exit_code(lease.key(), JobOutcome::Success, status).await,
         };

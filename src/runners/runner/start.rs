@@ -61,7 +61,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             biased;
             () = runner.wait_until_dismissed() => return Err(RunnerEnd::Dismissed),
             why = F::wait_until_lost(&mut watched) => return Err(RunnerEnd::Lost(why)),
-            sent = self.prepare_worker(lease) => sent.map_err(RunnerEnd::NotStarted)?,
+            sent = self.prepare_worker(runner, lease) => sent.map_err(RunnerEnd::NotStarted)?,
         }
         let launch = self.source.register(&runner.snapshot()).await.map_err(RunnerEnd::NotRegistered)?;
         let Some(mut launch) = launch else {
@@ -80,9 +80,10 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
 
     /// Checks that the worker's agent responds, then prepares the job's root file system and uploads the runner
     /// software. Without the check, calls to an unreachable agent would take minutes to time out.
-    async fn prepare_worker(&self, lease: &Lease) -> Result<(), String> {
+    async fn prepare_worker(&self, runner: &Runner, lease: &Lease) -> Result<(), String> {
         let execution = self.client.execution(lease.key()).map_err(|error| error.message().to_owned())?;
         if timeout(LEASE_CHECK_INTERVAL, execution.status()).await.is_err() {
+            runner.is_agent_unreachable.set(true);
             return Err("its agent is not reachable from this machine".to_owned());
         }
         let mut root = self.settings.root.clone();

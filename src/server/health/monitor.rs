@@ -55,6 +55,8 @@ pub struct HealthMonitor {
     last_seen: Mutex<BTreeMap<ReplicaId, MemberObservation>>,
     /// The history of observed leaders.
     pub leaders: Leaders,
+    /// Whether another member had enough disk space when the members were last polled.
+    has_peer_with_space: AtomicBool,
     caught_up: AtomicBool,
     stopping: AtomicBool,
 }
@@ -70,6 +72,7 @@ impl HealthMonitor {
             requires_accounts: settings.requires_accounts(),
             last_seen: Mutex::default(),
             leaders: Leaders::default(),
+            has_peer_with_space: AtomicBool::new(true),
             caught_up: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
         })
@@ -91,20 +94,20 @@ impl HealthMonitor {
         self.caught_up.store(true, Ordering::Relaxed);
 
         // Poll the members now, because the first tick may be seconds away and agents ask for the time immediately.
-        self.node.cluster().await;
+        self.poll_members().await;
 
         let mut ticks = ticks::aligned_interval(limits::POLL_INTERVAL);
         for round in 0_u64.. {
             ticks.tick().await;
             let leads = self.node.leadership().borrow().leads;
             let checks = if leads {
-                let members = self.node.cluster().await;
+                let members = self.poll_members().await;
                 cluster::checks(&self.facts(&members))
             } else {
                 self.last_seen.lock().clear();
                 // Followers poll too, so that the next leader already knows the other replicas' clock offsets.
-                if round.is_multiple_of(limits::FOLLOWER_POLL_DIVISOR) {
-                    self.node.cluster().await;
+                if round.is_multiple_of(limits::FOLLOWER_POLL_DIVISOR) || self.node.disk_is_low() {
+                    self.poll_members().await;
                 }
                 Vec::new()
             };
@@ -118,6 +121,20 @@ impl HealthMonitor {
                 (check.name, severity)
             }));
         }
+    }
+
+    async fn poll_members(&self) -> Vec<MemberAnswer> {
+        let members = self.node.cluster().await;
+        let mut peers = members.iter().filter(|(id, ..)| *id != self.node.replica_id());
+        let has_space = peers.any(|(_, _, status)| status.as_ref().is_ok_and(|status| !status.disk_is_low));
+
+        self.has_peer_with_space.store(has_space, Ordering::Relaxed);
+        members
+    }
+
+    /// Returns `false` if every replica that responds is too low on disk space to accept a lease.
+    pub(crate) fn accepts_leases(&self) -> bool {
+        !self.node.disk_is_low() || self.has_peer_with_space.load(Ordering::Relaxed)
     }
 
     /// Returns `true` if this replica is, or is in contact with, a leader that has a quorum and commits entries.

@@ -21,6 +21,7 @@ use remuda_wire::convert::upper_snake_case;
 use remuda_wire::state_reasons;
 
 use super::{cluster_wide_help, saturating_i64};
+use crate::health::pool_verdict;
 use crate::raft::Node;
 
 mod activity;
@@ -190,7 +191,7 @@ impl PoolMetrics {
 
     /// Recomputes the pool metrics that are read from the replicated state. Must not run concurrently with itself or
     /// with the encoding of those metrics. Pools get only their counters unless the state `is_current`.
-    pub(super) fn refresh(&self, node: &Node, is_current: bool) {
+    pub(super) fn refresh(&self, node: &Node, is_current: bool, accepts_leases: bool) {
         // Clear the families so that the series of deleted pools disappear.
         self.status.clear();
         self.problems.clear();
@@ -216,7 +217,7 @@ impl PoolMetrics {
                 self.refresh_statistics(state, pool, &name, is_current);
                 self.refresh_teams(state, pool, &name, is_current);
 
-                if is_current && let Some(verdict) = state.pool_verdict(&pool.id, node.log_time(state)) {
+                if is_current && let Some(verdict) = pool_verdict(state, &pool.id, node.log_time(state), accepts_leases) {
                     self.refresh_verdict_gauges(&verdict, &name);
                     self.refresh_worker_gauges(state, pool, &name);
                     self.refresh_host_gauges(state, pool, &name, &verdict);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::BoxStream;
 use remuda_registry::lease::JobOutcome;
-use remuda_registry::limits::{AVAILABILITY_LEVEL, WAIT_MAX};
+use remuda_registry::limits::{AVAILABILITY_LEVEL, MISSED_JOBS_LEVEL, WAIT_MAX};
 use remuda_registry::refusal::Refusal;
 use remuda_registry::request::{OutcomeRow, Record};
 use remuda_registry::{Command, Outcome, Request as Proposal};
@@ -157,10 +157,13 @@ fn return_worker_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) 
     let mut proposal =
         build_registry_request("ReturnWorker", request.request.as_ref(), return_worker_from_proto(request))?;
     if request.not_started
-        && replica.node.read(|state| state.feature_level()) >= AVAILABILITY_LEVEL
         && let Command::BeginReturn { outcome, .. } = &mut proposal.command
     {
-        *outcome = JobOutcome::NotStarted;
+        *outcome = match replica.node.read(|state| state.feature_level()) {
+            MISSED_JOBS_LEVEL.. if request.agent_unreachable => JobOutcome::AgentUnreachable,
+            AVAILABILITY_LEVEL.. => JobOutcome::NotStarted,
+            _ => *outcome,
+        };
     }
 
     replica.check_level(&proposal.command)?;

@@ -2,16 +2,19 @@
 //! detects all of them except refused and unreachable agents.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::time::Instant;
 
 use remuda_registry::PoolId;
+use remuda_registry::needs::NeedKind;
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::needs::{need_to_proto, pool_verdict_to_proto};
-use remuda_wire::v1;
+use remuda_wire::{state_reasons, v1};
 
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
+use crate::health;
 use crate::replica::Replica;
 use crate::util::message_budget::MessageBudget;
 
@@ -48,17 +51,23 @@ pub(super) async fn list_operator_problems(
         needs
     });
     // Lock the state separately for each pool, so that entries can be applied in between.
+    let accepts_leases = replica.health.accepts_leases();
     let mut verdicts = Vec::new();
     let mut advice = Vec::new();
     for pool in &pools {
         replica.node.read(|state| {
             let now = replica.node.log_time(state);
-            let Some(verdict) = state.pool_verdict(pool, now) else { return };
+            let Some(verdict) = health::pool_verdict(state, pool, now, accepts_leases) else { return };
             advice.extend(state.pool_advice(pool, now).map(|need| need_to_proto(state, &need)));
             needs.extend(verdict.needs.iter().map(|need| need_to_proto(state, need)));
             verdicts.push((verdict.status, pool_verdict_to_proto(pool, &verdict)));
         });
     }
+
+    // A failed relay and a missed job may name the same host. The former comes first, and has the exact error.
+    let mut unreachable = HashSet::new();
+    let kind = state_reasons::need(&NeedKind::AgentUnreachable);
+    needs.retain(|need| need.kind != kind || unreachable.insert((need.pool.clone(), need.subject.clone())));
 
     let mut room = MessageBudget::default();
     let needs = select_most_harmful(needs, &mut room);

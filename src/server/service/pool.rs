@@ -320,8 +320,9 @@ impl PoolService {
     ) -> Result<v1::GetPoolStatsResponse, Failure> {
         let pool = validate_pool_read_request(&request.name, request.read.as_ref())?;
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
+        let accepts_leases = self.replica.health.accepts_leases();
         let (stats, verdict, shown) = self.replica.node.read(|state| {
-            let verdict = state.pool_verdict(&pool, self.replica.node.log_time(state));
+            let verdict = crate::health::pool_verdict(state, &pool, self.replica.node.log_time(state), accepts_leases);
             (pool_stats(state, &pool), verdict.map(|verdict| pool_verdict_to_proto(&pool, &verdict)), state.revision())
         });
         let mut stats = stats.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;

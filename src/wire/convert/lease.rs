@@ -136,6 +136,7 @@ pub fn return_worker_from_proto(request: &v1::ReturnWorkerRequest) -> Result<Com
     let reports_a_job = request.exit_code.is_some() || outcome.declares().is_some();
     let contradiction = "cannot be combined with `exit_code`, BROKEN or DO_NOT_REUSE";
     found.require(!(request.not_started && reports_a_job), "not_started", contradiction);
+    found.require(request.not_started || !request.agent_unreachable, "agent_unreachable", "needs `not_started`");
     found.finish(worker.map(|worker| Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }))
 }
 
@@ -204,7 +205,7 @@ pub const fn job_outcome_to_proto(outcome: JobOutcome) -> v1::JobOutcome {
         JobOutcome::Failure => v1::JobOutcome::Failure,
         JobOutcome::Broken => v1::JobOutcome::Broken,
         JobOutcome::DoNotReuse | JobOutcome::FailedDoNotReuse => v1::JobOutcome::DoNotReuse,
-        JobOutcome::NotStarted => v1::JobOutcome::Unspecified,
+        JobOutcome::NotStarted | JobOutcome::AgentUnreachable => v1::JobOutcome::Unspecified,
     }
 }
 

@@ -21,9 +21,11 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::Link;
+use super::route_check::RouteCheck;
 
-/// The timeout for calling back. The tickets have expired by then.
-const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+/// The timeout for calling back. It ends just before the tickets expire, so that the agent knows why a check of its
+/// route has failed.
+const CALL_TIMEOUT: Duration = Duration::from_millis(7_500);
 /// The number of connections on which a ticket is presented. A load balancer may choose a faulty replica repeatedly.
 const MAX_ATTEMPTS: u32 = 10;
 /// How long a request is remembered, so that its repetitions are ignored.
@@ -33,7 +35,8 @@ const DUPLICATE_WINDOW: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct Callbacks {
     client: Client,
-    agent: String,
+    pub(super) agent: String,
+    pub(super) route: RouteCheck,
     acceptor: Acceptor,
     connections: mpsc::Sender<Box<dyn ByteStream>>,
     /// The times at which recent requests first arrived, by their tickets.
@@ -54,7 +57,8 @@ impl Link {
     pub(crate) fn enable_callbacks(&self, agent: &str, acceptor: Acceptor) -> mpsc::Receiver<Box<dyn ByteStream>> {
         let (connections, receiver) = mpsc::channel(1);
         let client = self.client.clone();
-        let callbacks = Callbacks { client, agent: agent.to_owned(), acceptor, connections, seen: Mutex::default() };
+        let route = RouteCheck::default();
+        let callbacks = Callbacks { client, agent: agent.to_owned(), route, acceptor, connections, seen: Mutex::default() };
         self.callbacks.get_or_init(|| Arc::new(callbacks));
         receiver
     }
@@ -81,7 +85,10 @@ impl Callbacks {
 
         match try_join_all(calls).await {
             Ok(links) => drop(join_all(links.into_iter().map(|link| self.serve(link))).await),
-            Err(error) => tracing::warn!(replica = request.replica_id, %error, "cannot call a replica back"),
+            Err(error) => {
+                tracing::warn!(replica = request.replica_id, %error, "cannot call a replica back");
+                self.route.record_failed_callback(&error);
+            }
         }
     }
 

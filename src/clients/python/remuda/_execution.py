@@ -344,7 +344,11 @@ class Execution:
             _agent.describe_failure(exc, self._lease.worker, self._lease.execution_endpoint)
             if self._has_responded:
                 outage.announce(self._lease.worker)
-        return outage.should_retry(exc, has_responded=self._has_responded)
+
+        should_retry = outage.should_retry(exc, has_responded=self._has_responded)
+        if exc.is_passing and not should_retry:
+            self._lease.has_given_up_on_agent = True
+        return should_retry
 
     def _translate_error(self, exc: Error) -> Error:
         """Translate the errors whose reason would mislead the caller."""

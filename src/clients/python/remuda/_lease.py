@@ -68,6 +68,7 @@ class Lease:
         self.renew_at = boot_time()
         self.is_over = False
         self.has_requested_command = False
+        self.has_given_up_on_agent = False
         """Whether the holder has tried to start a command or a copy."""
         self.has_sent_command = False
         """Whether such a request may have reached the agent."""
@@ -180,7 +181,9 @@ class Lease:
             self.is_over = True
         self.error_event.set()
 
-    async def give_back(self, outcome: str, exit_code: int | None, *, not_started: bool = False) -> str:
+    async def give_back(
+        self, outcome: str, exit_code: int | None, *, not_started: bool = False, agent_unreachable: bool = False
+    ) -> str:
         """Return the worker. The result is the name of the return, by which its cleaning can be followed."""
         request = lease_pb2.ReturnWorkerRequest(
             worker=self.worker,
@@ -190,6 +193,7 @@ class Lease:
             outcome=outcome,
             exit_code=exit_code,
             not_started=not_started,
+            agent_unreachable=agent_unreachable,
         )
         try:
             response = await self._send_return(request)

@@ -67,7 +67,7 @@ async def replace_unreachable_workers(
         if other := None if replacement.cancelled() else replacement.result():
             held[index] = other
             log.warning("the agent of %s does not answer: using %s instead", lease.worker, other[0].worker)
-            await return_unused(lease, "JOB_OUTCOME_FAILURE")
+            await return_unused(lease, is_unreachable=True)
         elif probe.cancelled() or not probe.result():
             # No working replacement was found, and the network may be at fault, so do not probe the remaining workers.
             break
@@ -80,13 +80,16 @@ async def replace_unreachable_workers(
         raise errors[0]
 
 
-async def return_unused(lease: Lease, outcome: str = "JOB_OUTCOME_SUCCESS") -> None:
-    """Return a worker on which nothing was run. Only clusters below feature level 4 record `outcome`."""
+async def return_unused(lease: Lease, *, is_unreachable: bool = False) -> None:
+    """Return a worker on which nothing was run. With `is_unreachable`, the pool counts a job that failed to start."""
     if lease.is_over or _fork.is_forked_child():
         return
     try:
         with suppress(Error, asyncio.TimeoutError):
-            await finish_cleanup(wait_for(lease.give_back(outcome, None, not_started=True), RETURN_TIMEOUT))
+            # Only clusters below feature level 4 record the outcome.
+            outcome = "JOB_OUTCOME_FAILURE" if is_unreachable else "JOB_OUTCOME_SUCCESS"
+            returning = lease.give_back(outcome, None, not_started=True, agent_unreachable=is_unreachable)
+            await finish_cleanup(wait_for(returning, RETURN_TIMEOUT))
     finally:
         lease.is_over = True
 

@@ -252,7 +252,10 @@ class Worker:
         outcome = outcome or ("failure" if self._has_failed or self._exit_code else "success")
         try:
             self.returned = await self._lease.give_back(
-                f"JOB_OUTCOME_{outcome.upper()}", self._exit_code, not_started=not_started
+                f"JOB_OUTCOME_{outcome.upper()}",
+                self._exit_code,
+                not_started=not_started,
+                agent_unreachable=not_started and self._lease.has_given_up_on_agent,
             )
         except (Error, ValueError) as exc:
             # An outcome that was rejected must not prevent the next return.

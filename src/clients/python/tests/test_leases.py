@@ -186,6 +186,7 @@ def test_a_job_is_returned_as_not_started_only_if_no_command_reached_the_agent(
                 worker.give_back(outcome)
     (request,) = replica.requests["ReturnWorker"]
     assert (request.not_started, request.HasField("exit_code")) == (not_started, agent == "lost after a command")
+    assert request.agent_unreachable == not_started
     assert request.outcome == lease_pb2.JobOutcome.Value(f"JOB_OUTCOME_{outcome or 'failure'}".upper())
 
 

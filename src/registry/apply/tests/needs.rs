@@ -4,7 +4,9 @@ use super::{Group, acquire, worker};
 use crate::command::{Command, Operation};
 use crate::id::PoolId;
 use crate::model::lease::JobOutcome;
+use crate::model::plan::{CALLBACK_CHECK, CheckOutcome, CheckReceipt, Evidence};
 use crate::model::pool::PoolSpec;
+use crate::model::worker::StateKind;
 use crate::needs::{Detail, Need, NeedKind, PoolStatus};
 use crate::scheduling::selector::{Condition, Requirement, Selector};
 use crate::time::{LogTime, Millis};
@@ -62,7 +64,7 @@ fn queue_needs_attention_only_after_max_wait() {
 }
 
 #[test]
-fn job_that_gave_up_is_reported_until_a_worker_is_free() {
+fn job_that_gave_up_is_reported_for_15_minutes() {
     let mut group = Group::upgraded(PoolSpec::default(), 2);
     let (first, epoch) = group.acquire("j1");
     group.acquire("j2");
@@ -75,25 +77,71 @@ fn job_that_gave_up_is_reported_until_a_worker_is_free() {
 
     group.return_worker(&first, epoch, JobOutcome::Success).expect("the lease is still held");
     group.report(&first.name);
-    assert_eq!(status(&group), PoolStatus::Serving);
-    group.acquire("j4");
-    assert_eq!(status(&group), PoolStatus::Busy);
+    assert_eq!(status(&group), PoolStatus::Degraded, "a free worker does not undo the miss");
 }
 
 #[test]
-fn pool_that_used_up_its_workers_stays_unable_after_their_records_are_gone() {
+fn pool_that_used_up_its_workers_is_unable_once_a_job_misses() {
     let mut group = Group::upgraded(PoolSpec::default(), 2);
-    let session = group.row("w1").session.expect("the worker has an agent session");
     for job in ["j1", "j2"] {
         let (leased, epoch) = group.acquire(job);
         group.return_worker(&leased, epoch, JobOutcome::DoNotReuse).expect("the lease is still held");
         group.report(&leased.name);
     }
+    assert_eq!((status(&group), counted(&group)), (PoolStatus::ScaledToZero, vec![]));
+
+    group.ok(acquire("j3", Millis::secs(1)));
+    assert_eq!(status(&group), PoolStatus::Busy);
+    group.wait(Millis::secs(20));
     assert_eq!((status(&group), counted(&group)), (PoolStatus::Unable, vec![(NeedKind::NoWorkers, 2)]));
 
-    group.ok(Command::EndSession { session });
-    group.wait(Millis::hours(24 * 40));
-    assert_eq!((status(&group), counted(&group)), (PoolStatus::Unable, vec![(NeedKind::NoWorkers, 0)]));
+    group.wait(Millis::mins(15));
+    assert_eq!(status(&group), PoolStatus::ScaledToZero);
+}
+
+#[test]
+fn only_a_job_that_could_not_reach_its_agent_degrades_the_pool() {
+    for (outcome, expected, kinds) in [
+        (JobOutcome::Failure, PoolStatus::Serving, vec![NeedKind::AllJobsFailing]),
+        (JobOutcome::NotStarted, PoolStatus::Serving, vec![]),
+        (JobOutcome::AgentUnreachable, PoolStatus::Degraded, vec![NeedKind::AgentUnreachable]),
+    ] {
+        let mut group = Group::upgraded(PoolSpec::default(), 2);
+        for job in 0..20 {
+            let (leased, epoch) = group.acquire(&format!("j{job}"));
+            group.return_worker(&leased, epoch, outcome).expect("the lease is still held");
+            group.report(&leased.name);
+        }
+        group.reload();
+        assert_eq!((status(&group), group.need_kinds()), (expected, kinds), "{outcome:?}");
+
+        let later = group.state.pool_verdict(&"ci".into(), group.state.log_time() + Millis::mins(15));
+        assert_eq!(later.map(|verdict| (verdict.status, verdict.reason())), Some((PoolStatus::Serving, None)));
+    }
+}
+
+#[test]
+fn worker_is_out_of_service_for_as_long_as_its_agent_cannot_call_back() {
+    let mut group = Group::upgraded(PoolSpec::default(), 1);
+    let (leased, epoch) = group.acquire("j1");
+    group.return_worker(&leased, epoch, JobOutcome::Success).expect("the lease is still held");
+
+    // This is more often than a worker is retried for a fault of its own.
+    for _ in 0..20 {
+        let mut receipt = group.healthy_receipt(&leased.name);
+        let name = CALLBACK_CHECK.into();
+        let evidence = Evidence::new("407");
+        receipt.checks.push(CheckReceipt { name, outcome: CheckOutcome::Failed, took: Millis(0), evidence });
+        group.report_with(&leased.name, receipt).expect("the run is open");
+        assert_eq!(status(&group), PoolStatus::Unable);
+        assert_eq!(group.need_kinds(), [NeedKind::NoWorkers, NeedKind::AgentUnreachable]);
+
+        group.wait(PoolSpec::default().maintenance.retry_after);
+        assert_eq!(group.kind(&leased.name), StateKind::Cleaning);
+    }
+
+    group.report(&leased.name);
+    assert_eq!((status(&group), counted(&group)), (PoolStatus::Serving, vec![]));
 }
 
 #[test]
@@ -159,4 +207,5 @@ fn cordoned_worker_is_reported_after_a_day() {
     group.ok(Command::EndSession { session });
     assert_eq!(counted(&group), [(NeedKind::NoWorkers, 2), (NeedKind::AgentSilent, 2)]);
     assert_eq!(&*needs(&group)[1].subject, "a");
+    assert!(matches!(&needs(&group)[1].detail, Detail::Text(text) if text.starts_with("host ")));
 }

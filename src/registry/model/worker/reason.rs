@@ -90,6 +90,8 @@ pub enum MaintenanceReason {
         /// The probe's name in the plan.
         name: Arc<str>,
     },
+    /// The worker's agent cannot call a replica back, so no job can reach it. Requires feature level 8.
+    CallbackFailed,
 }
 
 /// The category of a maintenance reason.
@@ -119,7 +121,8 @@ impl MaintenanceReason {
             | Self::SwapHigh
             | Self::FilesystemReadOnly
             | Self::OomKills
-            | Self::LinkSlow => ReasonClass::Host,
+            | Self::LinkSlow
+            | Self::CallbackFailed => ReasonClass::Host,
             Self::ProbeFailed { .. } | Self::ProbeUnknown { .. } => ReasonClass::Probe,
             Self::LeftoverProcesses
             | Self::LeftoverFiles

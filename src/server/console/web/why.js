@@ -283,7 +283,9 @@ export function describeNeed(need) {
     AGENT_SILENT: () => ({
       state: "LOST",
       subject: `${plural(count, "worker")} of ${pool}`,
-      text: `${count === 1 ? "is" : "are"} lost: their host ${since ? `has been silent for ${ago}` : "is silent"}.`,
+      text: `${count === 1 ? "is" : "are"} lost: ${detail || "their host"} ${
+        since ? `has been silent for ${ago}` : "is silent"
+      }.`,
       href: hostUrl(pool, subject),
       link: "See the host",
     }),
@@ -296,10 +298,17 @@ export function describeNeed(need) {
     }),
     AGENT_UNREACHABLE: () => ({
       state: "MAINTENANCE",
-      subject,
+      subject: subject || "A host",
       text: `serves ${pool}, but clients cannot reach its agent: ${detail}.`,
       href,
       link: "See the pool",
+    }),
+    REPLICAS_FULL: () => ({
+      state: "MAINTENANCE",
+      subject: pool,
+      text: `cannot start a job: ${detail}.`,
+      href: "#/cluster",
+      link: "See the cluster",
     }),
     HOSTS_FAILING: () => ({
       state: "MAINTENANCE",

@@ -178,6 +178,7 @@ impl Chaos {
             2..=4 => JobOutcome::DoNotReuse,
             5..=8 => JobOutcome::Failure,
             9 if self.bench.state.feature_level() >= limits::AVAILABILITY_LEVEL => JobOutcome::NotStarted,
+            10 if self.bench.state.feature_level() >= limits::MISSED_JOBS_LEVEL => JobOutcome::AgentUnreachable,
             _ => JobOutcome::Success,
         };
         let exit_code = self

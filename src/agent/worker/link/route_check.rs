@@ -1,0 +1,159 @@
+//! Checks regularly that replicas can still reach this agent by callback.
+//!
+//! A proxy or firewall can refuse new connections while it keeps the open one that carries the heartbeats. The agent
+//! then looks healthy, but no job can start. While the check fails, the agent adds it to its cleaning receipts as a
+//! failed health check, and asks for its free workers to be checked again, so that they go to Maintenance.
+//!
+//! # Invariants
+//!
+//! * Only [`FAILURES_OF_BROKEN_ROUTE`] failed checks in a row count as a broken route.
+//! * A check to which the cluster does not respond says nothing about the route.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use remuda_client::{CallOptions, Error};
+use remuda_wire::v1::probe_result::Outcome;
+use remuda_wire::v1::{CheckAgentRouteRequest, CleaningReceipt, ProbeResult};
+use remuda_wire::{CALLBACK_CHECK, reasons};
+use tokio::sync::Notify;
+
+use super::Link;
+
+/// The number of heartbeats between the checks of a route that works. They are a minute apart in a small fleet, and
+/// further in a large one, because each check costs two TLS handshakes.
+const HEARTBEATS_PER_CHECK: u32 = 60;
+/// The number of heartbeats between the checks of a route that has failed.
+const HEARTBEATS_PER_RETRY: u32 = 3;
+/// The number of failed checks in a row after which the workers leave service. They take about half a minute, which
+/// outlasts the restart of a proxy.
+const FAILURES_OF_BROKEN_ROUTE: u32 = 3;
+/// The timeout of one check. A replica waits eight seconds for the callback.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// What this agent knows about its route for callbacks.
+#[derive(Debug, Default)]
+pub(super) struct RouteCheck {
+    state: Mutex<RouteState>,
+    /// Notified when a callback fails, so that the next check does not wait for its turn.
+    suspected: Notify,
+}
+
+#[derive(Debug, Default)]
+struct RouteState {
+    /// The number of checks in a row that have failed.
+    failures: u32,
+    /// The error of the latest callback, if it failed since the last check.
+    callback_error: Option<String>,
+    /// The reason why the route is broken, or `None` if it is not.
+    problem: Option<String>,
+    /// The workers whose latest receipts report the problem.
+    reported: BTreeSet<String>,
+}
+
+impl RouteState {
+    fn record_check(&mut self, result: Result<(), Error>) {
+        match (result, self.callback_error.take()) {
+            (Ok(()), _) => {
+                if self.problem.is_some() {
+                    tracing::info!("callbacks work again");
+                }
+                *self = Self::default();
+            }
+            // The replica was waiting for the callback, and this agent has seen it fail.
+            (Err(error), Some(cause)) if error.is(reasons::HOST_UNREACHABLE.name) => {
+                self.failures += 1;
+                if self.failures >= FAILURES_OF_BROKEN_ROUTE && self.problem.replace(cause.clone()).is_none() {
+                    tracing::error!(cause, "callbacks keep failing: this host's workers leave service");
+                }
+            }
+            (Err(error), _) => {
+                tracing::debug!(%error, "the route for callbacks could not be checked");
+                self.failures = 0;
+            }
+        }
+    }
+}
+
+impl RouteCheck {
+    /// Records that a callback has failed.
+    pub(super) fn record_failed_callback(&self, error: &Error) {
+        self.state.lock().callback_error = Some(error.message().to_owned());
+        self.suspected.notify_one();
+    }
+}
+
+impl Link {
+    /// Checks the route for as long as the future is polled. Does nothing unless callbacks are enabled.
+    pub(in crate::worker) async fn keep_checking_route(&self) -> ! {
+        let Some(callbacks) = self.callbacks.get() else { return std::future::pending().await };
+        let route = &callbacks.route;
+
+        loop {
+            let is_in_doubt = {
+                let state = route.state.lock();
+                state.failures > 0 || state.problem.is_some()
+            };
+            // The random factor keeps the agents of a fleet from checking at the same time.
+            let heartbeat_interval = self.heartbeat_interval().mul_f64(rand::random_range(0.8..1.2));
+            tokio::select! {
+                () = tokio::time::sleep(heartbeat_interval * HEARTBEATS_PER_CHECK) => {}
+                () = route.suspected.notified() => {}
+                () = std::future::ready(()), if is_in_doubt => {}
+            }
+            tokio::time::sleep(heartbeat_interval * HEARTBEATS_PER_RETRY).await;
+
+            let request = CheckAgentRouteRequest { agent_id: callbacks.agent.clone() };
+            let options = CallOptions { attempts: 3, ..CallOptions::once(CHECK_TIMEOUT) };
+            let result = self.client.request_with(options, request).await;
+            route.state.lock().record_check(result.map(drop));
+        }
+    }
+
+    /// Adds a failed health check to the receipt of `worker` if the route is broken.
+    pub(in crate::worker) fn report_route(&self, worker: &str, receipt: &mut CleaningReceipt) {
+        let Some(callbacks) = self.callbacks.get() else { return };
+        let mut state = callbacks.route.state.lock();
+        let Some(detail) = state.problem.clone() else { return };
+
+        let name = CALLBACK_CHECK.to_owned();
+        receipt.probes.push(ProbeResult { name, passed: false, outcome: Outcome::Failed.into(), took: None, detail });
+        state.reported.insert(worker.to_owned());
+    }
+
+    /// Returns `true` if the route is broken, and the latest receipt of `worker` does not say so.
+    pub(in crate::worker) fn has_unreported_route_problem(&self, worker: &str) -> bool {
+        self.callbacks.get().is_some_and(|callbacks| {
+            let state = callbacks.route.state.lock();
+            state.problem.is_some() && !state.reported.contains(worker)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each letter is one check: `p` passed, `f` failed, `o` met an outage of the cluster, and `u` failed although the
+    /// agent was never asked to call back.
+    #[test]
+    fn route_is_broken_only_after_three_failures_in_a_row() {
+        let error = |reason| Error::local(reason, tonic::Code::Unavailable, remuda_client::Outcome::Absent, "");
+        let cases = [("f", false), ("ff", false), ("fff", true), ("ffpf", false), ("ffof", false)];
+        let outages = [("oooo", false), ("uuuu", false), ("fffo", true), ("fffop", false)];
+
+        for (checks, is_broken) in cases.into_iter().chain(outages) {
+            let mut state = RouteState::default();
+            for check in checks.chars() {
+                state.callback_error = "fo".contains(check).then(|| "407".to_owned());
+                state.record_check(match check {
+                    'p' => Ok(()),
+                    'o' => Err(error(reasons::NO_LEADER.name)),
+                    _ => Err(error(reasons::HOST_UNREACHABLE.name)),
+                });
+            }
+            assert_eq!(state.problem.is_some(), is_broken, "{checks}");
+        }
+    }
+}
