@@ -430,6 +430,15 @@ impl<'a> RetryState<'a> {
     /// Records a failed attempt. Returns an error if the failure is final or no attempts are left, and `Ok` if the call
     /// should be retried.
     fn record_failure(&mut self, endpoints: &Endpoints, url: &str, error: Error) -> Result<(), Error> {
+        // The error of the last attempt ends the call, so it names the whole time rather than what was left of it.
+        let has_timed_out = error.is(reason::DEADLINE_PASSED) && !error.is_from_cluster();
+        let is_last = self.deadline.saturating_duration_since(Instant::now()) < self.call_options.attempt;
+        let error = if has_timed_out && is_last && self.attempts > 1 {
+            timeout_error(url, self.call_options.total).with_outcome(error.outcome())
+        } else {
+            error
+        };
+
         let error = endpoints.name_proxy(url, error);
         self.round.tried.push(url.to_owned());
         if error.is_about_one_replica() && !error.is_transient() {
@@ -520,6 +529,7 @@ impl<'a> RetryState<'a> {
 
 /// Returns the error for an attempt that timed out.
 pub(crate) fn timeout_error(url: &str, timeout: Duration) -> Error {
-    let message = format!("{url} did not answer within {timeout:?}");
+    let milliseconds = u64::try_from(timeout.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
+    let message = format!("{url} did not answer within {:?}", Duration::from_millis(milliseconds));
     Error::local(reason::DEADLINE_PASSED, Code::DeadlineExceeded, Outcome::Unknown, message)
 }

@@ -22,11 +22,15 @@ use tokio::net::TcpStream;
 use crate::dial::{DialError, DialErrorKind, dial_plain};
 
 /// The timeout for the proxy's response. The proxy first has to resolve the server's name and connect to it.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 /// The maximum size of the response's headers. Proxies send a few hundred bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 10;
 /// The port of a plaintext endpoint that does not name one.
 const HTTP_PORT: u16 = 80;
+/// The port of a proxy whose URL does not name one, as in curl.
+const DEFAULT_PROXY_PORT: u16 = 1080;
+/// The `User-Agent` header, by which some proxies filter requests.
+const USER_AGENT: &str = concat!("remuda/", env!("CARGO_PKG_VERSION"));
 
 /// A proxy setting as the user wrote it. It may contain a password, so `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
@@ -34,7 +38,7 @@ pub struct ProxyUrl(String);
 
 /// The error for a malformed proxy URL. It does not quote the URL, because any part of that could be the password.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the proxy's URL must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT")]
+#[error("the proxy's URL must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT; https and SOCKS are not supported")]
 pub struct InvalidProxyUrl;
 
 impl ProxyUrl {
@@ -46,15 +50,24 @@ impl ProxyUrl {
     /// Parses the URL. Returns `None` for the value `none`, which asks for direct connections.
     ///
     /// # Errors
-    /// Fails unless the URL has the form `http://[USER:PASSWORD@]HOST:PORT`.
+    /// Fails unless the URL has the form `[http://][USER:PASSWORD@]HOST[:PORT]`.
     pub fn parse(&self) -> Result<Option<Proxy>, InvalidProxyUrl> {
         if self.0 == "none" {
             return Ok(None);
         }
 
-        let rest = self.0.strip_prefix("http://").ok_or(InvalidProxyUrl)?;
+        let rest = match self.0.split_once("://") {
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
+            Some(_) => return Err(InvalidProxyUrl),
+            None => &self.0,
+        };
         let (credentials, address) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let address: Authority = address.trim_end_matches('/').parse().map_err(|_| InvalidProxyUrl)?;
+        let mut address = address.trim_end_matches('/').to_owned();
+        if address.ends_with(']') || !address.contains(':') {
+            address = format!("{address}:{DEFAULT_PROXY_PORT}");
+        }
+
+        let address: Authority = address.parse().map_err(|_| InvalidProxyUrl)?;
         let has_host = ServerName::try_from(address.host().trim_matches(['[', ']'])).is_ok();
         if !has_host || address.port_u16().is_none_or(|port| port == 0) {
             return Err(InvalidProxyUrl);
@@ -97,13 +110,17 @@ impl Proxy {
         let uri = format!("http://{self}").parse().expect("a scheme and an authority form a valid URI");
         let connected = dial_plain(&uri, connect_timeout).await;
         let mut stream = connected.map_err(|error| unreachable(format!("cannot be reached: {error}")))?;
-        let status = tokio::time::timeout(RESPONSE_TIMEOUT, self.request_tunnel(&mut stream, server))
+        let ResponseHead { status, schemes } = tokio::time::timeout(RESPONSE_TIMEOUT, self.request_tunnel(&mut stream, server))
             .await
             .map_err(|_| unreachable(format!("did not respond within {RESPONSE_TIMEOUT:?}")))?
             .map_err(|error| unreachable(format!("sent no valid response: {error}")))?;
 
+        let lacks_basic = !schemes.is_empty() && !schemes.iter().any(|scheme| scheme == "basic");
         let advice = match status {
             _ if status.is_success() => return Ok(stream),
+            StatusCode::PROXY_AUTHENTICATION_REQUIRED if lacks_basic => {
+                "it does not offer Basic authentication, which is the only kind that Remuda supports"
+            }
             StatusCode::PROXY_AUTHENTICATION_REQUIRED => "check the user and password in its URL",
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
                 "check your credentials, and that it allows CONNECT to this host and port"
@@ -113,27 +130,51 @@ impl Proxy {
         Err(failure(DialErrorKind::ProxyRefused, format!("refused the connection ({status}): {advice}")))
     }
 
-    async fn request_tunnel(&self, stream: &mut TcpStream, server: &Uri) -> io::Result<StatusCode> {
+    async fn request_tunnel(&self, stream: &mut TcpStream, server: &Uri) -> io::Result<ResponseHead> {
         let target = format!("{}:{}", server.host().unwrap_or_default(), server.port_u16().unwrap_or(HTTP_PORT));
-        let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
+        let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: {USER_AGENT}\r\n");
         if let Some(credentials) = &self.credentials {
             request.extend(["Proxy-Authorization: Basic ", credentials, "\r\n"]);
         }
         request.push_str("\r\n");
         stream.write_all(request.as_bytes()).await?;
 
+        // Interim responses may precede the final one (RFC 9110, section 15.2).
+        loop {
+            let head = ResponseHead::read(stream).await?;
+            if !head.status.is_informational() {
+                return Ok(head);
+            }
+        }
+    }
+}
+
+/// The parts of a proxy's response that matter for a tunnel.
+struct ResponseHead {
+    status: StatusCode,
+    /// The lower-case first words of the comma-separated parts of `Proxy-Authenticate`. They include every scheme.
+    schemes: Vec<String>,
+}
+
+impl ResponseHead {
+    async fn read(stream: &mut TcpStream) -> io::Result<Self> {
         // Read one byte at a time, because whatever follows the headers comes from the server.
-        let mut response = Vec::new();
-        while !response.ends_with(b"\n\r\n") && !response.ends_with(b"\n\n") {
-            if response.len() == MAX_RESPONSE_BYTES {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
+            if head.len() == MAX_RESPONSE_BYTES {
                 return Err(io::Error::other("its headers are too long"));
             }
-            response.push(stream.read_u8().await?);
+            head.push(stream.read_u8().await?);
         }
 
-        let status = response.strip_prefix(b"HTTP/1.").and_then(|rest| rest.split(u8::is_ascii_whitespace).nth(1));
+        let status = head.strip_prefix(b"HTTP/1.").and_then(|rest| rest.split(u8::is_ascii_whitespace).nth(1));
         let status = status.and_then(|status| StatusCode::from_bytes(status).ok());
-        status.ok_or_else(|| io::Error::other("it does not speak HTTP"))
+        let status = status.ok_or_else(|| io::Error::other("it does not speak HTTP"))?;
+
+        let text = String::from_utf8_lossy(&head).to_ascii_lowercase();
+        let challenges = text.lines().filter_map(|line| line.strip_prefix("proxy-authenticate:"));
+        let schemes = challenges.flat_map(|list| list.split(',')).filter_map(|part| part.split_whitespace().next());
+        Ok(Self { status, schemes: schemes.map(str::to_owned).collect() })
     }
 }
 

@@ -27,6 +27,8 @@ struct MockProxy {
     /// The responses with which the next requests are refused.
     refusals: Arc<Mutex<Vec<&'static str>>>,
     connections: Arc<Mutex<Connections>>,
+    /// How long the proxy takes to respond.
+    delay: Arc<Mutex<Duration>>,
 }
 
 impl MockProxy {
@@ -38,7 +40,9 @@ impl MockProxy {
             requests: Arc::default(),
             refusals: Arc::default(),
             connections: Arc::default(),
+            delay: Arc::default(),
         };
+        let delay = Arc::clone(&proxy.delay);
         let refusals = Arc::clone(&proxy.refusals);
         let connections = Arc::clone(&proxy.connections);
         let requests = Arc::clone(&proxy.requests);
@@ -47,12 +51,14 @@ impl MockProxy {
             while let Ok((mut client, _)) = listener.accept().await {
                 let requests = Arc::clone(&requests);
                 let response = refusals.lock().pop().unwrap_or(response);
+                let delay = *delay.lock();
                 connections.lock().spawn(async move {
                     let mut request = String::new();
                     while !request.ends_with("\r\n\r\n") {
                         request.push(client.read_u8().await?.into());
                     }
                     requests.lock().push(request);
+                    tokio::time::sleep(delay).await;
                     client.write_all(response.as_bytes()).await?;
                     let Some(target) = target else { return std::future::pending().await };
                     copy_bidirectional(&mut client, &mut TcpStream::connect(target).await?).await
@@ -94,7 +100,8 @@ async fn proxy_receives_the_unresolved_endpoint_and_decoded_credentials() {
         let proxy = MockProxy::start(ESTABLISHED, Some(&replica)).await;
         through(proxy.address, endpoint).build().unwrap().request(v1::GetTimeRequest {}).await.unwrap();
 
-        let headers = format!("Host: {endpoint}\r\nProxy-Authorization: Basic YW5uOmh1bnRlcjJAOi8=\r\n");
+        let agent = concat!("User-Agent: remuda/", env!("CARGO_PKG_VERSION"));
+        let headers = format!("Host: {endpoint}\r\n{agent}\r\nProxy-Authorization: Basic YW5uOmh1bnRlcjJAOi8=\r\n");
         assert_eq!(proxy.requests.lock()[0], format!("CONNECT {endpoint} HTTP/1.1\r\n{headers}\r\n"));
     }
 }
@@ -130,8 +137,32 @@ async fn unencrypted_token_never_reaches_the_proxy() {
 }
 
 #[tokio::test]
+async fn slow_proxy_with_interim_responses_works() {
+    let replica = Replica::start().await;
+    let response = "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\n\r\n";
+    let proxy = MockProxy::start(response, Some(&replica)).await;
+    *proxy.delay.lock() = Duration::from_secs(4);
+
+    let call = async |endpoints| through(proxy.address, endpoints).build()?.request(v1::GetTimeRequest {}).await;
+    tokio::try_join!(call(ENDPOINT), call("a.invalid:7400,b.invalid:7400,c.invalid:7400")).unwrap();
+}
+
+#[tokio::test]
+async fn timeout_names_the_time_of_the_whole_call() {
+    let proxy = MockProxy::start("", None).await.address;
+    let options = CallOptions { attempt: Duration::from_millis(110), ..CallOptions::within(Duration::from_secs(1)) };
+    let error = failure(through(proxy, ENDPOINT), proxy, options).await;
+    assert!(error.message().contains("within 1s"), "{error}");
+}
+
+#[tokio::test]
 async fn refusal_is_reported_without_retrying() {
-    for (response, status) in [("HTTP/1.1 403 No\r\n\r\n", "403 Forbidden"), ("HTTP/1.0 407\n\n", "407 Proxy")] {
+    for (response, status) in [
+        ("HTTP/1.1 403 No\r\n\r\n", "403 Forbidden"),
+        ("HTTP/1.0 407\n\n", "407 Proxy"),
+        ("HTTP/1.1 407\r\nProxy-Authenticate: Negotiate\r\n\r\n", "does not offer Basic"),
+        ("HTTP/1.1 407\r\nproxy-authenticate: NTLM, Basic realm=\"a\"\r\n\r\n", "check the user and password"),
+    ] {
         let proxy = MockProxy::start(response, None).await;
         let error = failure(through(proxy.address, ENDPOINT), proxy.address, CallOptions::default()).await;
         assert!(error.is(reason::UNREACHABLE) && error.message().contains(status), "{error}");
@@ -182,8 +213,13 @@ fn malformed_urls_are_rejected_without_being_quoted() {
         assert!(build(url).is_ok(), "{url}");
     }
 
-    let addresses = ["", ":1", "proxy", "proxy:0", "proxy:65536", "proxy:1/path", "::1:1", "a b:1"];
-    let others = ["", "ann:hunter2@proxy:1", "https://ann:hunter2@proxy:1", "http://ann:hunter2"].map(str::to_owned);
+    for (url, address) in [("proxy:3128", "proxy:3128"), ("HTTP://proxy", "proxy:1080"), ("a:b@[::1]/", "[::1]:1080")] {
+        let proxy = remuda_transport::ProxyUrl::from(url.to_owned()).parse().unwrap().unwrap();
+        assert_eq!(proxy.to_string(), address);
+    }
+
+    let addresses = ["", ":1", "proxy:", "proxy:0", "proxy:65536", "proxy:1/path", "::1:1", "a b:1"];
+    let others = ["", "socks5://ann:hunter2@proxy:1", "https://ann:hunter2@proxy:1", "http://ann:hunter2"].map(str::to_owned);
     for url in addresses.map(|address| format!("http://ann:hunter2@{address}")).iter().chain(&others) {
         let is_discreet = |error: Error| error.is(reason::INVALID_FIELD) && !error.message().contains("hunter2");
         assert!(build(url).is_err_and(is_discreet), "{url}");

@@ -9,16 +9,24 @@ from urllib.parse import unquote_to_bytes
 
 from grpc import StatusCode
 
+from remuda._release import VERSION
 from remuda.errors import TLS_FAILED, UNREACHABLE, Error, Unavailable, invalid
 
-URL = re.compile(r"http://(?:(?P<credentials>.*)@)?(?P<host>[\w.-]+|\[[0-9a-fA-F:.]+\]):(?P<port>\d{1,5})/*", re.ASCII)
+URL = re.compile(
+    r"(?:(?i:http)://|(?!.*://))(?:(?P<credentials>.*)@)?(?P<host>[\w.-]+|\[[0-9a-fA-F:.]+\])(?::(?P<port>\d{1,5}))?/*",
+    re.ASCII,
+)
+# The port of a proxy whose URL does not name one, as in curl.
+DEFAULT_PORT = 1080
+USER_AGENT = f"User-Agent:remuda/{VERSION}"
 MAX_PORT = 65535
 STATUS_LINE = re.compile(rb"HTTP/1\.\d (\d{3})\s")
 ACCESS_ADVICE = "check your credentials, and that it allows CONNECT to this host and port"
+SCHEME_ADVICE = "it does not offer Basic authentication, which is the only kind that Remuda supports"
 # The statuses that a retry would not change, with advice for each.
 REFUSALS = {401: ACCESS_ADVICE, 403: ACCESS_ADVICE, 407: "check the user and password in its URL"}
 # The timeout for connecting, which includes the proxy's name lookup and its own connection to the replica.
-CONNECT_TIMEOUT_MS = 3_000
+CONNECT_TIMEOUT_MS = 7_000
 
 
 class ProxyRefused(Unavailable):
@@ -45,11 +53,14 @@ class Proxy:
         if url in ("", "none"):
             return None
         parts = URL.fullmatch(url)
-        if not parts or not 0 < int(parts["port"]) <= MAX_PORT:
+        port = int(parts["port"] or DEFAULT_PORT) if parts else 0
+        if not parts or not 0 < port <= MAX_PORT:
             # The URL is not quoted, because any part of it could be the password.
-            raise invalid("the proxy's URL must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT")
+            forms = "http://HOST:PORT or http://USER:PASSWORD@HOST:PORT"
+            message = f"the proxy's URL must be {forms}; https and SOCKS are not supported"
+            raise invalid(message)
 
-        address = f"{parts['host']}:{parts['port']}"
+        address = f"{parts['host']}:{port}"
         if not parts["credentials"]:
             return cls(address)
         user, _, password = parts["credentials"].partition(":")
@@ -58,14 +69,12 @@ class Proxy:
 
     def channel_options(self, peer: str) -> dict[str, object]:
         """Return the options with which a gRPC channel to the proxy's address tunnels to `peer`."""
-        options: dict[str, object] = {
+        return {
             "grpc.http_connect_server": peer,
+            "grpc.http_connect_headers": "\n".join(filter(None, [USER_AGENT, self.authorization])),
             "grpc.default_authority": peer,
             "grpc.min_reconnect_backoff_ms": CONNECT_TIMEOUT_MS,
         }
-        if self.authorization:
-            options["grpc.http_connect_headers"] = self.authorization
-        return options
 
     async def open_tunnel(self, peer: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to `peer` without gRPC, to diagnose a failure. Raise `Unavailable` if the proxy opens no tunnel."""
@@ -76,7 +85,8 @@ class Proxy:
             raise self._error(peer, f"cannot be reached: {exc}") from None
 
         try:
-            lines = [f"CONNECT {peer} HTTP/1.1", f"Host: {peer}", self.authorization.replace(":", ": ")]
+            lines = [f"CONNECT {peer} HTTP/1.1", f"Host: {peer}"]
+            lines += [header.replace(":", ": ") for header in (USER_AGENT, self.authorization)]
             writer.write("\r\n".join(filter(None, lines)).encode() + b"\r\n\r\n")
             await self._check_response(reader, peer)
         except BaseException:
@@ -85,10 +95,12 @@ class Proxy:
         return reader, writer
 
     async def _check_response(self, reader: asyncio.StreamReader, peer: str) -> None:
+        challenges = []
         try:
             status_line = STATUS_LINE.match(await reader.readline())
-            while status_line and (await reader.readline()).strip():
-                pass
+            while status_line and (header := (await reader.readline()).strip().lower()):
+                if header.startswith(b"proxy-authenticate:"):
+                    challenges.append(header)
         except (OSError, ValueError):
             status_line = None
         if not status_line:
@@ -96,8 +108,12 @@ class Proxy:
 
         status = int(status_line[1])
         if status in REFUSALS:
-            problem = f"refused the connection ({status} {HTTPStatus(status).phrase}): {REFUSALS[status]}"
+            lacks_basic = challenges and not any(re.search(rb"[:,]\s*basic\b", header) for header in challenges)
+            advice = SCHEME_ADVICE if lacks_basic else REFUSALS[status]
+            problem = f"refused the connection ({status} {HTTPStatus(status).phrase}): {advice}"
             raise self._error(peer, problem, ProxyRefused)
+        if status < HTTPStatus.OK:
+            raise self._error(peer, f"sent an interim response ({status}), which Python's gRPC library cannot handle")
         if not HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
             raise self._error(peer, f"did not connect to the server ({status})")
 

@@ -19,6 +19,7 @@ from fake import Replica
 import remuda
 from remuda import _rpc
 from remuda._cluster import CallOptions
+from remuda._proxy import Proxy
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
 from remuda_testbed import Dev, until
 
@@ -177,9 +178,20 @@ def test_closed_proxy_is_named():
         assert "cannot be reached" in failure(SimpleNamespace(address=address, url=f"http://{address}"), 0.5)
 
 
+def test_proxy_without_basic_authentication_is_not_blamed_on_the_password():
+    with mock_proxy(response=b"HTTP/1.1 407 No\r\nProxy-Authenticate: Negotiate\r\n\r\n") as proxy:
+        assert "does not offer Basic" in failure(proxy)
+    assert all(any(line.startswith("User-Agent: remuda/") for line in request) for request in proxy.requests)
+
+
+def test_scheme_and_port_are_optional():
+    for url, address in [("proxy:3128", "proxy:3128"), ("HTTP://proxy", "proxy:1080"), ("a:b@[::1]/", "[::1]:1080")]:
+        assert Proxy.parse(url).address == address
+
+
 def test_malformed_urls_are_rejected_without_being_quoted():
-    addresses = ["", ":1", "proxy", "proxy:0", "proxy:65536", "proxy:1/path", "::1:1", "a b:1"]
-    others = ["ann:hunter2@proxy:1", "https://ann:hunter2@proxy:1", "http://ann:hunter2"]
+    addresses = ["", ":1", "proxy:", "proxy:0", "proxy:65536", "proxy:1/path", "::1:1", "a b:1"]
+    others = ["socks5://ann:hunter2@proxy:1", "https://ann:hunter2@proxy:1", "http://ann:hunter2"]
     for url in [f"http://ann:hunter2@{address}" for address in addresses] + others:
         with pytest.raises(remuda.Error, match="INVALID_FIELD") as raised:
             remuda.connect(ENDPOINT, proxy=url)
