@@ -159,9 +159,7 @@ impl HttpClient {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(RESPONSE_TIMEOUT);
-        if is_loopback(&url) {
-            builder = builder.no_proxy();
-        }
+        builder = if is_loopback(&url) { builder.no_proxy() } else { builder.proxy(reqwest::Proxy::custom(|url| remuda_transport::web_proxy_for(url.as_str()))) };
         if url.scheme() == "http" {
             // Do not load the system's CAs, so that plain HTTP works on a machine that has none.
             builder = builder.tls_certs_only([]);

@@ -5,6 +5,7 @@
 //!                                              └─> dial.rs    opens connections: trusting a CA or a pinned certificate
 //!   pem_file.rs       parses certificates and keys: pem.rs splits the file, format_hints.rs diagnoses other formats
 //!   proxy.rs         opens tunnels through an HTTP proxy
+//!   web_proxy.rs     chooses the proxy for requests to web servers
 //!   resolve.rs       resolves host names, and remembers their addresses for DNS outages
 //!   calls.rs         many calls over one stream: the client side, with the server side in calls/server.rs
 //!   coalesced.rs     wraps a connection to make fewer and larger writes
@@ -53,6 +54,7 @@ mod proxy;
 mod resolve;
 #[cfg(all(test, feature = "make"))]
 mod tests;
+mod web_proxy;
 
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
@@ -70,6 +72,7 @@ pub use listen::{Acceptor, CANCELLED_CALLS, Connection, Protocol, incoming};
 pub use metrics::metrics_response;
 pub use proxy::{InvalidProxyUrl, Proxy, ProxyUrl};
 pub use resolve::{resolve, resolve_in_background};
+pub use web_proxy::web_proxy_for;
 
 /// The default DNS name that the certificates of all replicas in a cluster share.
 pub const REPLICA_NAME: &str = "replica.remuda.internal";

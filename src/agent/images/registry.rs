@@ -90,8 +90,10 @@ impl Registry {
                 .tls_backend_preconfigured(tls.clone())
         };
 
+        let proxy = reqwest::Proxy::custom(|url| remuda_transport::web_proxy_for(url.as_str()));
+
         Ok(Self {
-            client: builder().build().map_err(|error| Failed.because(error))?,
+            client: builder().proxy(proxy).build().map_err(|error| Failed.because(error))?,
             direct_client: builder().no_proxy().build().map_err(|error| Failed.because(error))?,
             api,
             repository: repository.to_owned(),

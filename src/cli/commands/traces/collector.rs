@@ -202,6 +202,8 @@ fn http_client(url: &Url) -> Result<Client, String> {
         .timeout(read_timeout(&otlp_variable("TIMEOUT"))?.unwrap_or(Duration::from_secs(10)));
     if matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")) {
         builder = builder.no_proxy();
+    } else {
+        builder = builder.proxy(reqwest::Proxy::custom(|url| remuda_transport::web_proxy_for(url.as_str())));
     }
 
     let variable = otlp_variable("CERTIFICATE");
