@@ -7,7 +7,7 @@
 //! The caller proposes the command, either alone or in a batch.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use remuda_registry::limits::LABELS_MAX;
@@ -152,6 +152,11 @@ impl AcquireCall {
         let open = replica.acquires.open(format_request_id(id));
         let inbox = replica.hub.inbox(vec![Key::Waiter(waiter)]);
         replica.node.wait_applied(revision, deadline).await.map_err(|_| Failure::deadline(true))?;
+
+        // The client may have begun its wait at another replica, or before this one restarted.
+        let waited = replica.node.read(|state| Some(replica.node.log_time(state).since(state.waiter(waiter)?.queued_at)));
+        let queued_at = waited.and_then(|waited| Instant::now().checked_sub(Duration::from_millis(waited.0)));
+        self.started_at = self.started_at.min(queued_at.unwrap_or(self.started_at));
 
         loop {
             // The account may have been removed or expired during the wait. In that case nobody keeps the waiter or its
