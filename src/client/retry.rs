@@ -21,6 +21,7 @@
 //! * Each attempt has a deadline, and so does the call as a whole.
 //! * An error has the outcome `absent` only if every unanswered attempt is known to have had no effect.
 
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -295,8 +296,6 @@ struct RetryState<'a> {
     call_options: &'a CallOptions,
     deadline: Instant,
     attempts: u32,
-    /// The number of connections that were replaced because their replica refused the call.
-    reconnections: u32,
     round: RetryRound,
     is_first_round: bool,
     backoff: RetryRoundBackoff,
@@ -313,6 +312,10 @@ struct RetryRound {
     misconfigured: usize,
     /// The lasting refusal from one replica, for example because it does not support the call or is low on disk space.
     unable: Option<Error>,
+    /// The endpoints that have refused but may be load balancers, so that a new connection may reach another replica.
+    balancers: VecDeque<String>,
+    /// The number of times that such an endpoint was tried again.
+    reconnections: u32,
     /// The error from a replica that responded in this round but is temporarily unable to serve the call.
     busy: Option<Error>,
 }
@@ -324,7 +327,6 @@ impl<'a> RetryState<'a> {
             call_options: timeouts,
             deadline: deadline_after(timeouts.total),
             attempts: 0,
-            reconnections: 0,
             round: RetryRound::default(),
             is_first_round: true,
             backoff: RetryRoundBackoff::default(),
@@ -399,10 +401,15 @@ impl<'a> RetryState<'a> {
         self.record_failure(endpoints, url, error)
     }
 
-    fn choose(&self, endpoints: &Endpoints) -> Option<(Chosen, InFlightGuard)> {
+    fn choose(&mut self, endpoints: &Endpoints) -> Option<(Chosen, InFlightGuard)> {
         let first = self.call_options.first.as_ref().filter(|url| !self.round.tried.contains(url));
         let first = first.and_then(|url| endpoints.connection_to(self.purpose, url));
-        first.or_else(|| endpoints.choose_for_purpose(self.purpose, &self.round.tried))
+        first.or_else(|| endpoints.choose_for_purpose(self.purpose, &self.round.tried)).or_else(|| {
+            let url =
+                self.round.balancers.pop_front().filter(|_| self.round.reconnections < limits::MAX_RECONNECTIONS)?;
+            self.round.reconnections += 1;
+            endpoints.connection_to(self.purpose, &url)
+        })
     }
 
     /// Returns the timeout of the next attempt, or the call's error if no time is left.
@@ -443,9 +450,8 @@ impl<'a> RetryState<'a> {
         self.round.tried.push(url.to_owned());
         if error.is_about_one_replica() && !error.is_transient() {
             self.round.unable = Some(error.clone());
-            if self.reconnections < limits::MAX_RECONNECTIONS && endpoints.reconnect_to_balancer(url, self.purpose) {
-                self.reconnections += 1;
-                self.round.tried.pop();
+            if endpoints.reconnect_to_balancer(url, self.purpose) {
+                self.round.balancers.push_back(url.to_owned());
             }
         } else if !error.is_transient() {
             return Err(self.with_final_outcome(error));
@@ -476,7 +482,6 @@ impl<'a> RetryState<'a> {
         }
 
         let round = std::mem::take(&mut self.round);
-        self.reconnections = 0;
         // A call that waits for a worker may be retried for hours, so its final error would come too late.
         if let Some(error) = round.busy.as_ref().filter(|error| self.is_first_round && error.fact("quota").is_some()) {
             tracing::warn!(target: LIMITS_LOG_TARGET, "{}; trying again", error.message());

@@ -322,6 +322,8 @@ class _RetriedCall(Generic[A]):
         self._purpose = _purpose(request)
         self._has_effect = ticket is not None or isinstance(request, WRITES_WITHOUT_ID)
         self._attempts = 0
+        # The endpoints that have refused in this round but may be load balancers, and how often they were tried again.
+        self._balancers: list[str] = []
         self._reconnections = 0
         self._is_first_round = True
         self._metadata: Metadata = ()
@@ -365,7 +367,11 @@ class _RetriedCall(Generic[A]):
 
     def _choose_endpoint(self) -> str | None:
         first = self._options.first_endpoint
-        return first if first is not None and first not in self._tried else self._cluster.endpoints.choose(self._tried)
+        untried = first if first is not None and first not in self._tried else self._cluster.endpoints.choose(self._tried)
+        if untried is None and self._balancers and self._reconnections < MAX_RECONNECTIONS:
+            self._reconnections += 1
+            return self._balancers.pop(0)
+        return untried
 
     async def _send(self, endpoint: str, timeout: float) -> A:
         link = self._cluster.channels.get(endpoint, self._purpose)
@@ -423,9 +429,8 @@ class _RetriedCall(Generic[A]):
         if exc.reason in REPLICA_REASONS and not exc.is_passing:
             self._replica_specific_error = exc
             # `Cluster.record_error` has discarded the connection, so the next one may lead to another replica.
-            if self._reconnections < MAX_RECONNECTIONS and self._cluster.may_be_balancer(endpoint):
-                self._reconnections += 1
-                self._tried.remove(endpoint)
+            if self._cluster.may_be_balancer(endpoint):
+                self._balancers.append(endpoint)
         elif not exc.is_passing:
             if not exc.from_cluster or (exc.reason in INCONCLUSIVE_REASONS and was_unknown):
                 exc.outcome = "unknown" if self._is_outcome_unknown else "absent"
@@ -455,6 +460,7 @@ class _RetriedCall(Generic[A]):
         self._replica_specific_error = self._busy_error = None
         self._tried.clear()
         self._misconfigured.clear()
+        self._balancers.clear()
         self._reconnections = 0
         self._is_first_round = False
         return pause

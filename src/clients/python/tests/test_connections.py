@@ -190,8 +190,8 @@ def test_only_the_first_few_replacements_are_left_at_once(monkeypatch):
 
     async def run():
         channels = Channels()
-        channels.get("127.0.0.1:1").connection.leaderless_since = -_connections.UNAVAILABLE_TIMEOUT
-        assert [await is_replaced_after_an_error(channels) for _ in range(5)] == [True] * 4 + [False]
+        channels.get("127.0.0.1:1").connection.unavailable_since = -_connections.UNAVAILABLE_TIMEOUT
+        assert [await is_replaced_after_an_error(channels) for _ in range(7)] == [True] * 6 + [False]
         await channels.close()
 
     asyncio.run(run())
