@@ -335,6 +335,8 @@ tests:
         values: '1+0x13 stale'
       - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="PROBE_SUSPENDED"}'
         values: '1+0x70'
+      - series: 'remuda_pool_problems{job="remuda", instance="r1", pool="ci", kind="ALL_JOBS_FAILING"}'
+        values: '1+0x70'
     alert_rule_test:
       - {alertname: RemudaPoolUnableToServe, eval_time: 2m}
       - alertname: RemudaPoolUnableToServe

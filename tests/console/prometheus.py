@@ -10,7 +10,7 @@ from urllib.request import ProxyHandler, build_opener
 
 from remuda_testbed import Machine, until
 
-MONITORING = Path(__file__).parents[2] / "cluster/monitoring"
+MONITORING = Path(__file__).resolve().parents[2] / "cluster/monitoring"
 TOOLS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "remuda/tools/bin")
 
 

@@ -51,6 +51,10 @@ def hold_worker(cluster: Cluster) -> Process:
     return cluster.start(*RUN, "--", "sh", "-c", "echo started; sleep 600").says("started\n")
 
 
+def miss_job(cluster: Cluster) -> None:
+    assert cluster.try_run(*RUN, "--wait", "1s", "--", "true").returncode == 125
+
+
 def set_probe(cluster: Cluster, command: str) -> None:
     probe = f"{{name = 'tool', failure_threshold = 1, timeout = '20s', exec.command = ['{command}']}}"
     cluster.run("pool", "update", "ci", "--set", f"health.probes=[{probe}]", "--set", "maintenance.retry_after=1h")
@@ -65,6 +69,8 @@ def all_retired(cluster: Cluster) -> None:
     assert not (cluster.directory / "agent/retired").exists()
     cluster.run(*RUN, "--", "true")
     until((cluster.directory / "agent/retired").exists, what="the agent to ask for its replacement")
+    assert pool_status(cluster) == "SCALED_TO_ZERO"
+    miss_job(cluster)
 
 
 def all_lost(cluster: Cluster) -> None:
@@ -93,7 +99,7 @@ def long_queue(cluster: Cluster) -> None:
 
 def jobs_turned_away(cluster: Cluster) -> None:
     hold_worker(cluster)
-    assert cluster.try_run(*RUN, "--wait", "1s", "--", "true").returncode == 125
+    miss_job(cluster)
 
 
 def scaled_to_zero(cluster: Cluster) -> Progress:
@@ -113,9 +119,7 @@ def scaled_to_zero(cluster: Cluster) -> Progress:
 
 def broken_autoscaler(cluster: Cluster) -> None:
     scaled_to_zero(cluster)
-    assert cluster.try_run(*RUN, "--wait", "1s", "--", "true").returncode == 125
-    assert pool_status(cluster) == "DEGRADED"
-    cluster.run("pool", "update", "ci", "--set", "hosts.max_wait=500ms")
+    miss_job(cluster)
 
 
 def cut_off_follower(cluster: Cluster) -> None:
@@ -277,6 +281,7 @@ def test_replacing_a_broken_host_does_not_end_the_report(cluster: Cluster) -> No
     cluster.start_agent(on_stop="finish")
     cluster.wait_for_worker("maintenance")
     cluster.agent.stop()
+    miss_job(cluster)
     assert pool_status(cluster) == "UNABLE"
 
     repaired = cluster.directory / "repaired"
@@ -287,7 +292,7 @@ def test_replacing_a_broken_host_does_not_end_the_report(cluster: Cluster) -> No
     assert pool_status(cluster) == "UNABLE"
 
     repaired.touch()
-    until(lambda: pool_status(cluster) == "SERVING", what="the pool to recover")
+    until(lambda: pool_status(cluster) == "DEGRADED", what="the pool to have a worker again")
 
 
 def test_jobs_of_one_kind_are_turned_away_while_other_workers_are_free() -> None:
@@ -302,4 +307,5 @@ def test_jobs_of_one_kind_are_turned_away_while_other_workers_are_free() -> None
             assert cluster.try_run("needs").returncode == status
 
         cluster.run("worker", "uncordon", "card")
-        until(lambda: cluster.try_run("needs").returncode == 0, what="the report to end")
+        cluster.run("run", "--selector", "gpu=yes", "--wait", "1m", "--", "true")
+        assert "1 job gave up waiting, last for gpu=yes" in cluster.try_run("needs").stdout

@@ -6,7 +6,8 @@ from remuda_testbed import until
 
 
 def pytest_addoption(parser):
-    parser.addoption("--route", choices=["dialed", "upgrade", *ROUTES], default="dialed", help="see office.py")
+    choices = ["dialed", "upgrade", "mishaps", *ROUTES]
+    parser.addoption("--route", choices=choices, default="dialed", help="see office.py")
 
 
 def pytest_collection_modifyitems(config, items):

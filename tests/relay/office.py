@@ -51,6 +51,7 @@ class OfficeCluster(PrivateCluster):
         self.route = route
         self.router = []
         self.office = []
+        self.proxy = None
 
     def create_network(self):
         super().create_network()
@@ -93,11 +94,11 @@ class OfficeCluster(PrivateCluster):
             "proxy.conf", "Port 8888\nMaxClients 200\nConnectPort 7400\nBasicAuth office s3cret\nLogLevel Error\n"
         )
         script = "mount --bind hosts /etc/hosts && exec tinyproxy -d -c proxy.conf"
-        self.spawn("proxy", *self.router, "unshare", "--mount", "sh", "-c", script)
+        self.proxy = self.spawn("proxy", *self.router, "unshare", "--mount", "sh", "-c", script)
         until(lambda: ":8888" in shell(self.router, "ss -tln"), TIMEOUT, "the proxy")
 
-    def start_haproxy(self):
-        lines = []
+    def start_haproxy(self, more=()):
+        lines = [*more]
         for number, address in PREFERRING.items():
             lines += [f"listen prefer-{number}", "mode tcp", f"bind {address}"]
             check = f"check check-ssl ca-file {self.ca} inter 1s rise 1" if self.route == "forwarded" else ""

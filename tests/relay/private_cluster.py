@@ -142,8 +142,12 @@ class PrivateCluster(Machine):
 
     def start_replica(self, number):
         name = f"replica-{number}"
-        command = [self.replica_executable, "server", "--config", f"{name}.toml"]
+        command = [*self.replica_prefix(number), self.replica_executable, "server", "--config", f"{name}.toml"]
         self.replicas[number] = self.spawn_inside(name, *command, stop_signal=signal.SIGKILL)
+
+    def replica_prefix(self, _number):
+        """Returns the words to put in front of a replica's command."""
+        return []
 
     def add_agent(self, pool, settings="", workers=1, executable=None):
         """Starts an agent for a new pool, and waits until one of its workers is available."""

@@ -360,14 +360,15 @@ def test_slow_callback_costs_no_second_worker(cluster):
 
 
 @pytest.mark.routes("terminating")
-def test_attached_jobs_survive_a_long_cluster_outage(cluster):
+def test_attached_jobs_survive_a_long_cluster_outage(cluster, monkeypatch):
+    monkeypatch.setitem(cluster.environment, "REMUDA_HOST_TIMEOUT", "1m")
     clients = start_clients(cluster, "ci", "echo started; sleep 60")
     for client in clients:
         client.says("started")
 
     for replica in cluster.replicas.values():
         replica.kill()
-    # This exceeds the minute for which clients retry an agent.
+    # This exceeds the minute for which these clients wait for a silent host.
     time.sleep(80)
     cluster.restart_killed_replicas()
 

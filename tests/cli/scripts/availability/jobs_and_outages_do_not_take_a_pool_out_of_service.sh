@@ -7,6 +7,8 @@ events() { remuda events --since 1 2> /dev/null; }
 configure faults.worker_jobs=2; for _ in {1..9}; do remuda run -- false; done; when_workers available 3
 remuda needs 2> /dev/null | awk '/default/ {print $2, $3}'
 #> ALL_JOBS_FAILING 9
+remuda needs -o json 2> /dev/null | grep -o '"status": "[A-Z]*"'
+#> "status": "SERVING"
 remuda run -- true; remuda needs > /dev/null
 #> [exit 0]
 
