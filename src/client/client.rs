@@ -124,7 +124,15 @@ impl Client {
 
     pub(crate) fn from_inner(inner: Arc<ClientInner>) -> Self {
         let warn = |message: &str| tracing::warn!("{message}");
-        Self { inner, streams: None, holder: Arc::default(), warn, sends_token: true, leaves_faulty_replicas: true, host_timeout: None }
+        Self {
+            inner,
+            streams: None,
+            holder: Arc::default(),
+            warn,
+            sends_token: true,
+            leaves_faulty_replicas: true,
+            host_timeout: None,
+        }
     }
 
     /// Returns a clone of this client that waits for a job's silent host for `timeout`, instead of for

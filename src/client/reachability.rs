@@ -382,7 +382,11 @@ impl Client {
             }
 
             // This job may not need its agents, and a firewall may keep it away from all that do not call back.
-            if granted.agent_calls_back { unused.return_unreachable().await } else { unused.return_worker().await }
+            if granted.agent_calls_back {
+                unused.return_unreachable().await
+            } else {
+                unused.return_worker().await
+            }
             failed.push(granted);
             if !self.should_keep_searching(acquire, &failed).await {
                 break;

@@ -159,7 +159,11 @@ impl HttpClient {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(RESPONSE_TIMEOUT);
-        builder = if is_loopback(&url) { builder.no_proxy() } else { builder.proxy(reqwest::Proxy::custom(|url| remuda_transport::web_proxy_for(url.as_str()))) };
+        builder = if is_loopback(&url) {
+            builder.no_proxy()
+        } else {
+            builder.proxy(reqwest::Proxy::custom(|url| remuda_transport::web_proxy_for(url.as_str())))
+        };
         if url.scheme() == "http" {
             // Do not load the system's CAs, so that plain HTTP works on a machine that has none.
             builder = builder.tls_certs_only([]);

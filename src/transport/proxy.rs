@@ -38,7 +38,9 @@ pub struct ProxyUrl(String);
 
 /// The error for a malformed proxy URL. It does not quote the URL, because any part of that could be the password.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the proxy's URL must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT; https and SOCKS are not supported")]
+#[error(
+    "the proxy's URL must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT; https and SOCKS are not supported"
+)]
 pub struct InvalidProxyUrl;
 
 impl ProxyUrl {
@@ -110,10 +112,11 @@ impl Proxy {
         let uri = format!("http://{self}").parse().expect("a scheme and an authority form a valid URI");
         let connected = dial_plain(&uri, connect_timeout).await;
         let mut stream = connected.map_err(|error| unreachable(format!("cannot be reached: {error}")))?;
-        let ResponseHead { status, schemes } = tokio::time::timeout(RESPONSE_TIMEOUT, self.request_tunnel(&mut stream, server))
-            .await
-            .map_err(|_| unreachable(format!("did not respond within {RESPONSE_TIMEOUT:?}")))?
-            .map_err(|error| unreachable(format!("sent no valid response: {error}")))?;
+        let ResponseHead { status, schemes } =
+            tokio::time::timeout(RESPONSE_TIMEOUT, self.request_tunnel(&mut stream, server))
+                .await
+                .map_err(|_| unreachable(format!("did not respond within {RESPONSE_TIMEOUT:?}")))?
+                .map_err(|error| unreachable(format!("sent no valid response: {error}")))?;
 
         let lacks_basic = !schemes.is_empty() && !schemes.iter().any(|scheme| scheme == "basic");
         let advice = match status {

@@ -9,8 +9,15 @@ pub const PREFIX: &str = "REMUDA_";
 
 /// Environment variables that configure the `remuda` CLI. They are not reserved, because jobs may use the CLI
 /// themselves.
-const CLI_ENV_VARIABLES: [&str; 7] =
-    ["REMUDA_ENDPOINTS", "REMUDA_PROXY", "REMUDA_CACERT", "REMUDA_HOST_TIMEOUT", "REMUDA_OUTPUT", "REMUDA_LOG", "REMUDA_LOG_FORMAT"];
+const CLI_ENV_VARIABLES: [&str; 7] = [
+    "REMUDA_ENDPOINTS",
+    "REMUDA_PROXY",
+    "REMUDA_CACERT",
+    "REMUDA_HOST_TIMEOUT",
+    "REMUDA_OUTPUT",
+    "REMUDA_LOG",
+    "REMUDA_LOG_FORMAT",
+];
 
 /// Reads an environment variable that configures a client. Returns `None` if it is unset or empty.
 ///

@@ -58,7 +58,10 @@ impl Context {
             replicas_file = replicas_file.or(Login::replicas_path(&selected.name).ok());
         }
         let stdin_text = OnceLock::new();
-        (Self { output, login, sources, endpoints, ca, token_file, proxy, host_timeout, replicas_file, stdin_text }, command)
+        (
+            Self { output, login, sources, endpoints, ca, token_file, proxy, host_timeout, replicas_file, stdin_text },
+            command,
+        )
     }
 
     /// Returns the proxy's URL from `--proxy` or `REMUDA_PROXY`, or else `saved`. It may contain a password. Returns
@@ -132,10 +135,11 @@ impl Context {
 
     pub(super) fn client_without_warning(&self) -> Result<Client, Failure> {
         let builder = self.client_builder(&self.endpoints)?;
-        let client = self.replicas_file.iter().fold(builder, ClientBuilder::replicas_file).build().map_err(|error| {
-            let hint = self.client_setup_hint(error.message());
-            Failure::Hinted { error, hint }
-        })?;
+        let client =
+            self.replicas_file.iter().fold(builder, ClientBuilder::replicas_file).build().map_err(|error| {
+                let hint = self.client_setup_hint(error.message());
+                Failure::Hinted { error, hint }
+            })?;
 
         Ok(match self.host_timeout {
             Some(timeout) => client.with_host_timeout(timeout),

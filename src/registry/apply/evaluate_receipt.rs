@@ -15,8 +15,8 @@ use crate::limits;
 use crate::model::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
 use crate::model::health::{HealthAssessment, Measures, MissedMeasurement};
 use crate::model::plan::{
-    CALLBACK_CHECK, CheckOutcome, EncodedReceipt, Evidence, OUTSIDE_PROCESSES_STEP, OUTSIDE_PROCESSES_UNSUPPORTED, PlanStep,
-    ReceiptView, StepKind, StepOutcome, StepView,
+    CALLBACK_CHECK, CheckOutcome, EncodedReceipt, Evidence, OUTSIDE_PROCESSES_STEP, OUTSIDE_PROCESSES_UNSUPPORTED,
+    PlanStep, ReceiptView, StepKind, StepOutcome, StepView,
 };
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{Cause, MaintenanceReason, StopOnly, Verdict};

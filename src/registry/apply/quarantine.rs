@@ -25,7 +25,10 @@ impl Entry<'_> {
             JobOutcome::Success => self.record_job_success(id),
             // An advisory `Broken` weighs as much as any other failed job.
             JobOutcome::Failure | JobOutcome::Broken => self.record_job_failure(id),
-            JobOutcome::DoNotReuse | JobOutcome::FailedDoNotReuse | JobOutcome::NotStarted | JobOutcome::AgentUnreachable => {}
+            JobOutcome::DoNotReuse
+            | JobOutcome::FailedDoNotReuse
+            | JobOutcome::NotStarted
+            | JobOutcome::AgentUnreachable => {}
         }
     }
 

@@ -14,9 +14,9 @@ use remuda_registry::{ReplicaId, Revision};
 use super::CheckResult;
 
 mod kinds;
-mod tolerance;
 #[cfg(test)]
 mod tests;
+mod tolerance;
 
 pub use kinds::{KINDS, Kind, names};
 use tolerance::check_failure_tolerance;

@@ -97,7 +97,7 @@ impl PoolMetrics {
             "1 for the pool's status, and 0 for the others: SERVING, SCALED_TO_ZERO, BUSY, DEGRADED or UNABLE",
         );
         registry.register("pool_status", help, self.status.clone());
-        let help = cluster_wide_help("Problems that make the pool DEGRADED or UNABLE, by their kind in `remuda needs`");
+        let help = cluster_wide_help("Problems of the pool, by their kind in `remuda needs`");
         registry.register("pool_problems", help, self.problems.clone());
         let help = cluster_wide_help("How long the oldest waiting acquire has waited, or 0 if none is waiting");
         registry.register_with_unit("oldest_wait", help, Unit::Seconds, self.oldest_wait.clone());
@@ -217,7 +217,8 @@ impl PoolMetrics {
                 self.refresh_statistics(state, pool, &name, is_current);
                 self.refresh_teams(state, pool, &name, is_current);
 
-                if is_current && let Some(verdict) = pool_verdict(state, &pool.id, node.log_time(state), accepts_leases) {
+                if is_current && let Some(verdict) = pool_verdict(state, &pool.id, node.log_time(state), accepts_leases)
+                {
                     self.refresh_verdict_gauges(&verdict, &name);
                     self.refresh_worker_gauges(state, pool, &name);
                     self.refresh_host_gauges(state, pool, &name, &verdict);

@@ -136,6 +136,7 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
             outcome: v1::JobOutcome::Success.into(),
             exit_code: None,
             not_started: false,
+            agent_unreachable: false,
             request: options("2"),
         };
         let return_request = to_json("remuda.v1.ReturnWorkerRequest", &return_request).context("a public message")?;

@@ -185,6 +185,7 @@ async fn call_partitioned_replica(
             outcome: v1::JobOutcome::Success.into(),
             exit_code: None,
             not_started: false,
+            agent_unreachable: false,
             request: options(format!("return-{round}")),
         };
         let renewals = vec![v1::Renewal { worker: worker.clone(), epoch, secret: secret.clone(), ttl: None }];

@@ -135,6 +135,7 @@ pub(super) fn return_worker(world: &Fixture) -> Method {
         .bad("outcome", [99.into(), (-1).into()])
         .any("exit_code", "a status above 255 is recorded as a failure")
         .any("not_started", "a flag; the wire crate tests what it cannot be combined with")
+        .any("agent_unreachable", "a flag; the wire crate tests that it needs `not_started`")
         .options(world)
 }
 

@@ -58,7 +58,8 @@ impl Link {
         let (connections, receiver) = mpsc::channel(1);
         let client = self.client.clone();
         let route = RouteCheck::default();
-        let callbacks = Callbacks { client, agent: agent.to_owned(), route, acceptor, connections, seen: Mutex::default() };
+        let callbacks =
+            Callbacks { client, agent: agent.to_owned(), route, acceptor, connections, seen: Mutex::default() };
         self.callbacks.get_or_init(|| Arc::new(callbacks));
         receiver
     }

@@ -219,7 +219,8 @@ fn malformed_urls_are_rejected_without_being_quoted() {
     }
 
     let addresses = ["", ":1", "proxy:", "proxy:0", "proxy:65536", "proxy:1/path", "::1:1", "a b:1"];
-    let others = ["", "socks5://ann:hunter2@proxy:1", "https://ann:hunter2@proxy:1", "http://ann:hunter2"].map(str::to_owned);
+    let others =
+        ["", "socks5://ann:hunter2@proxy:1", "https://ann:hunter2@proxy:1", "http://ann:hunter2"].map(str::to_owned);
     for url in addresses.map(|address| format!("http://ann:hunter2@{address}")).iter().chain(&others) {
         let is_discreet = |error: Error| error.is(reason::INVALID_FIELD) && !error.message().contains("hunter2");
         assert!(build(url).is_err_and(is_discreet), "{url}");

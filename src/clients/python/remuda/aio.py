@@ -160,7 +160,12 @@ class Client:
         ca = ca or read_variable("REMUDA_CACERT") or None
         endpoint_list = [value] if isinstance(value, str) else list(value)
         self._cluster = Cluster(
-            endpoint_list, fixed=fixed, ca=ca, token=Token(token, token_file), proxy=http_proxy, host_timeout=host_timeout
+            endpoint_list,
+            fixed=fixed,
+            ca=ca,
+            token=Token(token, token_file),
+            proxy=http_proxy,
+            host_timeout=host_timeout,
         )
         self._recreate = partial(
             type(self),

@@ -206,7 +206,14 @@ def test_writes_follow_the_leader_hint_and_acknowledge_responses():
 
 @pytest.mark.parametrize(
     ("argument", "variable", "expected"),
-    [(None, "", 300), (None, "1h 30m", 5400), (None, "'250ms'", 0.25), (0, "10m", 0), (None, "90", None), (-1, "", None)],
+    [
+        (None, "", 300),
+        (None, "1h 30m", 5400),
+        (None, "'250ms'", 0.25),
+        (0, "10m", 0),
+        (None, "90", None),
+        (-1, "", None),
+    ],
 )
 def test_host_timeout_comes_from_the_argument_or_the_environment(monkeypatch, argument, variable, expected):
     monkeypatch.setenv("REMUDA_HOST_TIMEOUT", variable)

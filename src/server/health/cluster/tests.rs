@@ -206,7 +206,8 @@ fn spare_check_fails_exactly_if_some_voter_is_in_every_linked_majority() {
     let links: Vec<_> = (0..5).flat_map(|one| (one + 1..5).map(move |other| (one, other))).collect();
 
     for combination in 0_u32..1 << links.len() {
-        let broken: Vec<_> = (0..links.len()).filter(|bit| (combination >> bit) & 1 == 1).map(|bit| links[bit]).collect();
+        let broken: Vec<_> =
+            (0..links.len()).filter(|bit| (combination >> bit) & 1 == 1).map(|bit| links[bit]).collect();
         let mut facts = healthy_cluster();
         add_member(&mut facts, 4, true, lagging(0, 0));
         add_member(&mut facts, 5, true, lagging(0, 0));

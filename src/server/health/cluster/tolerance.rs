@@ -47,7 +47,8 @@ pub(super) fn check_failure_tolerance(facts: &ClusterFacts) -> CheckOutcome {
 
 /// Checks the links between `voters`, which are all in sync, and of which `needed` form a majority.
 fn check_links(voters: &[&MemberFacts], needed: usize) -> CheckOutcome {
-    let pairs = voters.iter().enumerate().flat_map(|(at, one)| voters[at + 1..].iter().map(move |other| [*one, *other]));
+    let pairs =
+        voters.iter().enumerate().flat_map(|(at, one)| voters[at + 1..].iter().map(move |other| [*one, *other]));
     let broken = pairs.filter(|[one, other]| !are_linked(one, other));
     let broken: Vec<_> = broken.map(|pair| format!("the link between {} is broken", format_members(&pair))).collect();
     if broken.is_empty() {

@@ -154,7 +154,8 @@ impl AcquireCall {
         replica.node.wait_applied(revision, deadline).await.map_err(|_| Failure::deadline(true))?;
 
         // The client may have begun its wait at another replica, or before this one restarted.
-        let waited = replica.node.read(|state| Some(replica.node.log_time(state).since(state.waiter(waiter)?.queued_at)));
+        let waited =
+            replica.node.read(|state| Some(replica.node.log_time(state).since(state.waiter(waiter)?.queued_at)));
         let queued_at = waited.and_then(|waited| Instant::now().checked_sub(Duration::from_millis(waited.0)));
         self.started_at = self.started_at.min(queued_at.unwrap_or(self.started_at));
 

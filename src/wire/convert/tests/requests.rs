@@ -78,6 +78,8 @@ fn a_return_needs_epoch_and_secret() {
 
     let unused = v1::ReturnWorkerRequest { not_started: true, outcome: 0, exit_code: None, ..good.clone() };
     assert!(lease::return_worker_from_proto(&unused).is_ok());
+    let unreachable = v1::ReturnWorkerRequest { agent_unreachable: true, ..good.clone() };
+    assert_eq!(invalid_fields(lease::return_worker_from_proto(&unreachable)), ["agent_unreachable"]);
     for contradiction in [
         v1::ReturnWorkerRequest { exit_code: Some(0), ..unused.clone() },
         v1::ReturnWorkerRequest { outcome: good.outcome, ..unused },
