@@ -267,7 +267,7 @@ impl<'a> BatchBuilder<'a> {
         self.batch.put(row::HEAD_KEY, self.chain.head.encode());
         debug_assert!(
             row::HeadRow::at_end_of(self.batch.data()).is_some(),
-            "the journal needs the head row at the end of a batch to detect a torn write"
+            "release 0.5.0 needs the head row at the end of a batch to detect a torn write"
         );
         self.batch
     }

@@ -7,7 +7,12 @@
 //! ```text
 //! half    record · record · …        in ascending order of batch number
 //! record  crc32 u32 · length u32 · generation u64 · number u64 · batch
+//! batch   hash u64 · the rest of a RocksDB write batch
 //! ```
+//!
+//! The CRC32 alone would miss some damage. Metadata rows end with their own CRC32, so replacing one with an older
+//! version does not change an enclosing CRC32. Each batch therefore also has a hash. It takes the place of RocksDB's
+//! sequence number, which is zero until RocksDB overwrites it, so earlier releases can still replay the batch.
 //!
 //! When the log is opened, the whole journal is replayed into RocksDB and then cleared. RocksDB may lack any batch
 //! since its last sync after a power failure, and the most recent batches after a process crash. The journal is also
@@ -23,11 +28,15 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use super::blocks::{BLOCK_BYTES, BlockFile};
 use super::row::HeadRow;
 use crate::raft::types::StoreId;
 
 const RECORD_HEADER_BYTES: usize = 4 + 4 + 8 + 8;
+/// The size of the sequence number with which a RocksDB write batch begins. The journal stores its hash there.
+const HASH_BYTES: usize = 8;
 
 /// An open journal file and its write position.
 #[derive(Debug)]
@@ -88,16 +97,24 @@ impl Journal {
             let [length, generation, number] =
                 [4..8, 8..16, 16..24].map(|part: Range<usize>| read_little_endian(&header[part]));
             offset += RECORD_HEADER_BYTES as u64;
-            if length == 0 || offset + length > end || *first.get_or_insert(generation) != generation {
+            if length < HASH_BYTES as u64 || offset + length > end || *first.get_or_insert(generation) != generation {
                 break;
             }
             let mut batch = vec![0; length as usize];
             file.read_exact_at(&mut batch, offset)?;
-            if read_little_endian(&header[..4]) != u64::from(self.checksum(&header[4..], &batch))
-                || ends_with_another_batch(number, &batch)
-            {
+            if read_little_endian(&header[..4]) != u64::from(self.checksum(&[&header[4..], &batch])) {
                 break;
             }
+            let is_intact = match read_little_endian(&batch[..HASH_BYTES]) {
+                // Releases up to 0.5.0 store no hash.
+                0 => !ends_with_another_batch(number, &batch),
+                stored => stored == hash(generation, number, &batch[HASH_BYTES..]),
+            };
+            if !is_intact {
+                break;
+            }
+
+            batch[..HASH_BYTES].fill(0);
             offset += length;
             found.push((number, batch));
         }
@@ -146,9 +163,12 @@ impl Journal {
         header[4..8].copy_from_slice(&length.to_le_bytes());
         header[8..16].copy_from_slice(&self.generation.to_le_bytes());
         header[16..].copy_from_slice(&number.to_le_bytes());
-        let checksum = self.checksum(&header[4..], batch);
+
+        let rows = &batch[HASH_BYTES..];
+        let hash = hash(self.generation, number, rows).to_le_bytes();
+        let checksum = self.checksum(&[&header[4..], &hash, rows]);
         header[..4].copy_from_slice(&checksum.to_le_bytes());
-        self.file.write(&[&header, batch])?;
+        self.file.write(&[&header, &hash, rows])?;
         self.free.start += (RECORD_HEADER_BYTES + batch.len()) as u64;
         Ok(())
     }
@@ -160,17 +180,21 @@ impl Journal {
 
     /// Computes a journal record's checksum. It covers the data directory's random id, so records from another
     /// replica's journal are never accepted.
-    fn checksum(&self, header: &[u8], batch: &[u8]) -> u32 {
+    fn checksum(&self, parts: &[&[u8]]) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
-        [&self.store.0.to_le_bytes(), header, batch].into_iter().for_each(|part| hasher.update(part));
+        hasher.update(&self.store.0.to_le_bytes());
+        parts.iter().for_each(|part| hasher.update(part));
         hasher.finalize()
     }
 }
 
-/// Returns `true` if a torn write has left the head row of another batch at the end of this one.
-///
-/// The record's checksum can miss this. A head row ends with its own CRC32, so all head rows of the same length have
-/// the same effect on an enclosing CRC32. Earlier releases read the journal too, so its checksum cannot change.
+/// Returns the hash of a batch's rows, which ties them to their record. It is never 0, which stands for no hash.
+fn hash(generation: u64, number: u64, rows: &[u8]) -> u64 {
+    xxh3_64_with_seed(rows, generation ^ number).max(1)
+}
+
+/// Returns `true` if a torn write has left the head row of another batch at the end of this one. This is the most
+/// likely damage that the checksum misses in a record without a hash.
 fn ends_with_another_batch(number: u64, batch: &[u8]) -> bool {
     HeadRow::at_end_of(batch).is_some_and(|head| head.number != number)
 }
@@ -201,7 +225,7 @@ mod tests {
     }
 
     fn batch(number: u64) -> Vec<u8> {
-        vec![number as u8; 10 + number as usize * 37 % 900]
+        [vec![0; HASH_BYTES], vec![number as u8; 2 + number as usize * 37 % 900]].concat()
     }
 
     fn numbers(directory: &Path) -> Vec<u64> {
@@ -267,6 +291,18 @@ mod tests {
         assert_eq!(numbers(directory.path()), [1]);
     }
 
+    #[test]
+    fn stale_record_is_ignored_even_if_it_directly_follows_a_new_one() {
+        let (directory, mut journal) = new(4 * BLOCK_BYTES as u64);
+        let whole_block = [0; BLOCK_BYTES - RECORD_HEADER_BYTES];
+        journal.write(1, &whole_block).unwrap();
+        journal.write(2, &batch(2)).unwrap();
+        journal.clear().unwrap();
+
+        journal.write(3, &whole_block).unwrap();
+        assert_eq!(Journal::open(directory.path(), STORE).unwrap().1, [(3, whole_block.to_vec())]);
+    }
+
     /// Returns a real batch in which only the rows with their own checksums depend on `number`.
     fn batch_with_head(number: u64) -> Vec<u8> {
         let last = Some(log_id(1, number));
@@ -299,6 +335,61 @@ mod tests {
                 assert_eq!(Journal::open(directory.path(), STORE).unwrap().1, expected, "offset {offset}");
             }
         }
+    }
+
+    #[test]
+    fn record_with_a_stale_range_anywhere_is_never_read() {
+        let (directory, mut journal) = new(8192);
+        let path = directory.path().join("journal");
+        let [old_file, new_file] = [51, 63].map(|number| {
+            journal.clear().unwrap();
+            journal.write(number, &batch_with_head(number)).unwrap();
+            fs::read(&path).unwrap()
+        });
+
+        // Only the bytes that differ matter as the ends of a range whose write was lost.
+        let differing: Vec<usize> = (0..new_file.len()).filter(|at| old_file[*at] != new_file[*at]).collect();
+        let file = File::options().read(true).write(true).open(&path).unwrap();
+        for (position, start) in differing.iter().enumerate() {
+            for end in &differing[position..] {
+                let torn = [&new_file[..*start], &old_file[*start..=*end], &new_file[end + 1..]].concat();
+                file.write_all_at(&torn, 0).unwrap();
+                let is_read = !journal.read(&file, 0).unwrap().is_empty();
+                assert_eq!(is_read, torn == old_file, "bytes {start} to {end} are stale");
+            }
+        }
+    }
+
+    /// Encodes a record as release 0.5.0 does.
+    fn released_record(generation: u64, number: u64, batch: &[u8]) -> Vec<u8> {
+        let length = batch.len() as u32;
+        let body = [&length.to_le_bytes()[..], &generation.to_le_bytes(), &number.to_le_bytes(), batch].concat();
+        let checksum = crc32fast::hash(&[&STORE.0.to_le_bytes()[..], &body].concat());
+        [&checksum.to_le_bytes()[..], &body].concat()
+    }
+
+    #[test]
+    fn records_are_compatible_with_release_0_5_0() {
+        let (directory, mut journal) = new(8192);
+        let file = File::options().read(true).write(true).open(directory.path().join("journal")).unwrap();
+        let batch = batch_with_head(51);
+
+        journal.write(51, &batch).unwrap();
+        let mut record = vec![0; RECORD_HEADER_BYTES + batch.len()];
+        file.read_exact_at(&mut record, 0).unwrap();
+        let stored = &record[RECORD_HEADER_BYTES..];
+        assert_eq!(record, released_record(journal.generation, 51, stored));
+
+        // That release passes the batch to RocksDB with the hash in it.
+        let db = rocksdb::DB::open_default(directory.path().join("rows")).unwrap();
+        db.write(rocksdb::WriteBatch::from_data(stored)).unwrap();
+        assert_eq!(HeadRow::decode(&db.get(row::HEAD_KEY).unwrap().unwrap()).unwrap().number, 51);
+        assert_eq!(db.latest_sequence_number(), 3);
+
+        file.write_all_at(&released_record(9, 51, &batch), 0).unwrap();
+        assert_eq!(journal.read(&file, 0).unwrap(), [(51, batch)]);
+        file.write_all_at(&batch_with_head(63), RECORD_HEADER_BYTES as u64).unwrap();
+        assert_eq!(journal.read(&file, 0).unwrap(), [], "a torn record of that release must not be read");
     }
 
     #[test]
