@@ -296,7 +296,7 @@ impl Node {
             let written = written.pop().ok_or("no answer")?.map_err(|error| error.to_string())?;
             let id = ASSIGNED_FROM + written.revision.0;
             // An operator may have given a founder an id in this range.
-            if membership.get_node(&id).is_none() && !self.parties().addresses().lists(id) {
+            if membership.get_node(&id).is_none() {
                 return Ok(id);
             }
         }

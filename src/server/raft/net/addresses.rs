@@ -11,9 +11,10 @@
 //!   what callers advertise ──────┘
 //! ```
 //!
-//! Until a member has responded, its address from the settings is used. Each `Identify` request includes the caller's
-//! own address, so a replica that has moved is found even if only its own settings were changed. The leader discovers
-//! empty replicas that are waiting to join in the same way.
+//! Until a member has responded, its address from the membership is used. The settings only provide addresses to try,
+//! because their ids mean nothing once the cluster exists. Each `Identify` request includes the caller's own address,
+//! so a replica that has moved is found even if only its own settings were changed. The leader discovers empty replicas
+//! that are waiting to join in the same way.
 //!
 //! These responses are also the only way for a replica to learn that it has been removed from the cluster.
 //! Calling every member also resolves its name, so followers can still reach each other for an election if DNS fails.
@@ -87,20 +88,16 @@ impl PeerAddresses {
         PeerAddresses { listed, confirmed, ..PeerAddresses::default() }
     }
 
-    /// Returns `member` with its current addresses. The client endpoint is empty while it is unknown.
+    /// Returns `member` with the addresses at which it last responded, or else with those in the membership.
     pub fn current(&self, id: ReplicaId, member: &Member) -> Member {
-        if let Some(Address { peer, client }) = self.confirmed.read().get(&id).cloned() {
-            return Member { peer, client, ..member.clone() };
-        }
-        match self.listed.get(&id) {
-            Some(peer) if *peer != member.peer => {
-                Member { peer: peer.clone(), client: String::new(), ..member.clone() }
-            }
-            Some(_) | None => member.clone(),
+        match self.confirmed.read().get(&id).cloned() {
+            Some(Address { peer, client }) => Member { peer, client, ..member.clone() },
+            None => member.clone(),
         }
     }
 
-    /// Returns `true` if the settings list a replica with this id.
+    #[doc(hidden)]
+    #[deprecated(since = "0.6.0", note = "the ids in the settings are only used to create a cluster")]
     pub fn lists(&self, id: ReplicaId) -> bool {
         self.listed.contains_key(&id)
     }
@@ -328,17 +325,18 @@ mod tests {
     }
 
     #[test]
-    fn confirmed_address_overrides_settings_and_membership() {
+    fn only_a_confirmed_address_overrides_the_membership() {
         let me = introduction(1, "new:1");
         let listed = [(1, "new:1"), (2, "b:1"), (3, "c:9")].map(|(id, peer)| (id, peer.to_owned()));
         let addresses = PeerAddresses::new(&me, listed.into());
         assert_eq!(addresses.current(1, &member("old:1", "old:2")), member("new:1", "client"), "this replica itself");
         assert_eq!(addresses.current(2, &member("b:1", "b:2")), member("b:1", "b:2"), "it has not moved");
         let moved = member("c:1", "c:2");
-        assert_eq!(addresses.current(3, &moved), member("c:9", ""), "its clients' endpoint may have changed as well");
+        assert_eq!(addresses.current(3, &moved), moved, "the settings do not say who a replica is");
         addresses.record(3, &moved, "c:8");
         addresses.record(3, &moved, "");
-        assert_eq!(addresses.endpoints(&[(3, moved.clone())]), ["b:1", "c:9", "new:1"].map(str::to_owned).into());
+        let endpoints = addresses.endpoints(&[(3, moved.clone())]);
+        assert_eq!(endpoints, ["b:1", "c:1", "c:9", "new:1"].map(str::to_owned).into());
         assert_eq!(addresses.fallback_endpoints(&[(3, moved.clone())]), ["c:1", "c:8"].map(str::to_owned).into());
         addresses.confirm_address(3, &moved, Address { peer: "c:8".into(), client: "c:7".into() });
         assert_eq!(addresses.current(3, &moved), member("c:8", "c:7"));
