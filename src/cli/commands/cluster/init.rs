@@ -186,14 +186,18 @@ fn prepare_bundle(
     Ok((path, format!("{}\n", Credentials::Bundle(bundle).encode())))
 }
 
-/// Points the cluster's saved login at the new replicas, unless it uses other addresses, such as a load balancer's.
+/// Adds the new replicas to the cluster's saved login, unless it uses other addresses, such as a load balancer's. The
+/// former ones stay, because the cluster has not changed yet.
 fn update_login_endpoints(name: &str, path: &Path, record: &ClusterRecord) -> Result<(), Failure> {
     let known: Vec<String> = record.replicas.iter().chain(&record.former_replicas).map(ToString::to_string).collect();
     let lists_replicas = |login: &Login| login.endpoints().iter().all(|endpoint| known.contains(endpoint));
     let Some(login) = Login::load(name).ok().filter(lists_replicas) else { return Ok(()) };
-    let endpoints = record.replicas.iter().map(ToString::to_string).collect();
+
+    let mut endpoints: Vec<String> = record.replicas.iter().map(ToString::to_string).collect();
+    let former: Vec<String> = login.endpoints().iter().filter(|old| !endpoints.contains(old)).cloned().collect();
+    endpoints.extend(former);
     save_login(path, &Login::new(endpoints, login.ca().to_owned(), login.token().clone()).with_proxy(login.proxy()))?;
-    print_note(format_args!("your saved login {name} now lists these replicas"));
+    print_note(format_args!("your saved login {name} now includes these replicas"));
     Ok(())
 }
 
