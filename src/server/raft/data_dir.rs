@@ -274,6 +274,13 @@ impl DataDir {
     }
 }
 
+/// Returns the id of the replica whose data is in the data directory `root`, or `None` if there is no readable one. The
+/// directory is not locked.
+pub fn stored_replica_id(root: &Path) -> Option<ReplicaId> {
+    let identity = read_identity_file(&root.join("replica/store")).ok()?;
+    Some(identity.replica).filter(|id| *id != 0)
+}
+
 /// Locks the data directory for this process, creating the directory if it does not exist.
 pub(super) fn take_lock(root: &Path) -> Result<LockedFile, DataDirError> {
     // Other users on this machine must not be able to read the state.

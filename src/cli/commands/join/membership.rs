@@ -9,6 +9,8 @@
 //!   than the certificate of any member that responds. An outdated bundle can do no more than reinstall a member.
 //! * A member is removed only if the bundle lists it as a former replica, and only when all the bundle's replicas can
 //!   vote.
+//! * `remuda join` succeeds only if the cluster has exactly the bundle's replicas, or if one of them has yet to join,
+//!   which then completes the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -69,6 +71,22 @@ pub(super) struct Findings {
     /// Whether this machine's replica is running and holds a cluster's data.
     pub(super) is_running_member: bool,
     pub(super) has_leader: bool,
+    /// The bundle's former replicas that the cluster still has as members.
+    pub(super) former_members: Vec<ReplicaAddress>,
+}
+
+/// What remains to be done once this machine's replica votes.
+#[derive(Debug, PartialEq)]
+enum NextStep<'a> {
+    /// The cluster has exactly the bundle's replicas.
+    Nothing,
+    Remove(&'a v1::Replica),
+    /// The members differ from the bundle's, but it is not for this command to change that. The text says why.
+    Leave(String),
+    /// A former replica cannot be removed until a member can vote.
+    Wait(String),
+    /// The members differ from the bundle's, and only an operator can correct that.
+    Refuse(String),
 }
 
 /// The responses of the replicas that could be reached, by peer endpoint.
@@ -103,21 +121,45 @@ impl ListedReplicas {
         if members().any(|member| *member == self.own) { Ok(()) } else { self.check_may_change(members()) }
     }
 
-    /// Returns the next replica to remove from the cluster, among those that `remuda cluster init` has dropped from its
-    /// list. Returns `None` if none is left. Fails if the list is outdated, or a replica that should stay cannot vote
-    /// yet.
-    fn next_removal<'a>(&self, status: &'a v1::GetClusterStatusResponse) -> Result<Option<&'a v1::Replica>, String> {
+    /// Compares the members in the leader's `status` with the bundle's replicas, and decides what to do next.
+    fn next_step<'a>(&self, status: &'a v1::GetClusterStatusResponse) -> NextStep<'a> {
+        let members_at = |peer: &str| -> Vec<&v1::Replica> {
+            status.replicas.iter().filter(|member| member.peer_endpoint == peer).collect()
+        };
         let former = status.replicas.iter().filter(|member| self.former.contains(&member.peer_endpoint));
         // Removing a replica that is down never costs the quorum, and removing the leader last saves a transfer.
-        let Some(next) = former.min_by_key(|member| (is_voting(member), member.id == status.leader_id)) else {
-            return Ok(None);
-        };
-        self.check_may_change(status.replicas.iter().map(|member| &member.peer_endpoint))?;
-        let votes =
-            |peer: &String| status.replicas.iter().any(|member| member.peer_endpoint == *peer && is_voting(member));
-        match self.wanted.iter().find(|peer| !votes(peer)) {
-            Some(missing) => Err(format!("`remuda join` removes them once {missing} can vote too")),
-            None => Ok(Some(next)),
+        let removal = former.min_by_key(|member| (is_voting(member), member.id == status.leader_id));
+
+        let is_listed = |member: &v1::Replica| self.wanted.contains(&member.peer_endpoint);
+        let absent = self.wanted.iter().find(|peer| members_at(peer).is_empty());
+        if (absent.is_some() || !status.replicas.iter().all(is_listed))
+            && let Err(problem) = self.check_may_change(status.replicas.iter().map(|member| &member.peer_endpoint))
+        {
+            // An earlier bundle may reinstall a member, although the other replicas have changed since.
+            let is_reinstallation = removal.is_none() && (self.is_expired || self.age_check.is_err());
+            return if is_reinstallation { NextStep::Leave(problem) } else { NextStep::Refuse(problem) };
+        }
+        if let Some(absent) = absent {
+            return NextStep::Leave(format!("run `remuda join` for the replica with the peer port {absent}"));
+        }
+
+        // A member that is down keeps its last address, even if another member has moved there.
+        let mut shared = self.wanted.iter().map(|peer| members_at(peer)).filter(|members| members.len() > 1);
+        if let Some(lost) = shared.find_map(|members| members.into_iter().min_by_key(|member| is_voting(member))) {
+            let v1::Replica { id, peer_endpoint, .. } = lost;
+            return NextStep::Refuse(format!(
+                "replica {id} is still a member, but another one has its peer port {peer_endpoint}. If it is gone for \
+                 good, run `remuda cluster remove {id}`"
+            ));
+        }
+
+        let Some(removal) = removal else { return NextStep::Nothing };
+        match status.replicas.iter().find(|member| is_listed(member) && !is_voting(member)) {
+            Some(member) => NextStep::Wait(format!(
+                "the former replicas are removed once the one with the peer port {} can vote",
+                member.peer_endpoint
+            )),
+            None => NextStep::Remove(removal),
         }
     }
 }
@@ -189,7 +231,8 @@ impl Membership {
         let own = self.own_response(&responses);
         let has_data = own.map_or(has_directory, |own| !own.empty);
         let leader = find_leader(&responses).map(|(_, leader)| leader);
-        match leader.or(responses.values().find(|response| !response.members.is_empty())) {
+        let member = leader.or(responses.values().find(|response| !response.members.is_empty()));
+        match member {
             Some(member) => {
                 self.replicas.age_check = self.check_bundle_age(bundle, &responses).await;
                 self.replicas.check_may_install(member).map_err(Failure::File)?;
@@ -201,7 +244,12 @@ impl Membership {
                 return Err(Failure::other(self.describe_missing_cluster()));
             }
         }
-        Ok(Findings { has_data, is_running_member: has_data && own.is_some(), has_leader: leader.is_some() })
+
+        let members = member.map_or(&[][..], |member| &member.members);
+        let mut former_members = bundle.former_replicas.clone();
+        former_members.retain(|former| members.iter().any(|member| member.peer_endpoint == former.peer_endpoint()));
+        let is_running_member = has_data && own.is_some();
+        Ok(Findings { has_data, is_running_member, has_leader: leader.is_some(), former_members })
     }
 
     /// Fails if a responding member's certificate is newer than `bundle`. Also fails if their ages cannot be compared.
@@ -279,20 +327,24 @@ impl Membership {
                 _ => return Ok(Progress::Waiting(format!("the leader cannot reach {}", self.replicas.own))),
             }
 
-            match self.replicas.next_removal(&status) {
-                Ok(Some(former)) => {
+            Ok(match self.replicas.next_step(&status) {
+                NextStep::Nothing => Progress::Done,
+                NextStep::Remove(former) => {
                     self.call_leader(endpoint, leader, Call::Remove(v1::RemoveReplicaRequest { id: former.id }))
                         .await?;
                     print_note(format_args!(
                         "removed the replica at {}; disable its service if it still runs",
                         former.client_endpoint
                     ));
-                    return Ok(Progress::Advancing("removing the former replicas".to_owned()));
+                    Progress::Advancing("removing the former replicas".to_owned())
                 }
-                Ok(None) => {}
-                Err(reason) => print_note(format_args!("the former replicas are still members: {reason}")),
-            }
-            Ok(Progress::Done)
+                NextStep::Leave(reason) => {
+                    print_note(format_args!("the cluster's members differ from the bundle's: {reason}"));
+                    Progress::Done
+                }
+                NextStep::Wait(reason) => Progress::Waiting(reason),
+                NextStep::Refuse(reason) => Progress::Refused(reason),
+            })
         };
 
         changed.await.unwrap_or_else(|status| progress_after_error(&status))
@@ -413,8 +465,8 @@ fn progress_after_error(status: &Status) -> Progress {
 mod tests {
     use super::*;
 
-    /// Returns the next removal for a bundle that replaces `a` and `b` with `c` and `d`. Each member is `PEER=ROLE`.
-    fn next_removal(members: &str, is_expired: bool) -> Result<Option<String>, String> {
+    /// Describes the next step for a bundle that replaces `a` and `b` with `c` and `d`. Each member is `PEER=ROLE`.
+    fn next_step(members: &str, is_expired: bool) -> String {
         let peers = |peers: &[&str]| peers.iter().map(|&peer| peer.to_owned()).collect();
         let listed = ListedReplicas {
             own: "d".to_owned(),
@@ -429,23 +481,36 @@ mod tests {
         };
         let replicas = (1..).zip(members.split(' ')).map(member).collect();
         let status = v1::GetClusterStatusResponse { leader_id: 1, replicas, ..Default::default() };
-        listed.next_removal(&status).map(|next| next.map(|next| next.peer_endpoint.clone()))
+        match listed.next_step(&status) {
+            NextStep::Remove(member) => format!("Remove {}", member.peer_endpoint),
+            step => format!("{step:?}"),
+        }
     }
 
     #[test]
     fn former_replicas_are_removed_only_when_all_new_ones_vote() {
-        let removes = |peer: &str| Ok(Some(peer.to_owned()));
-        assert_eq!(next_removal("a=LEADER b=FOLLOWER c=FOLLOWER d=FOLLOWER", false), removes("b"));
-        assert_eq!(next_removal("c=LEADER a=FOLLOWER b=UNREACHABLE d=FOLLOWER", false), removes("b"));
-        assert_eq!(next_removal("c=LEADER d=FOLLOWER e=FOLLOWER", true), Ok(None));
-        for (members, is_expired, reason) in [
-            ("a=LEADER d=FOLLOWER", false, "once c can vote"),
-            ("a=LEADER c=LEARNER d=FOLLOWER", false, "once c can vote"),
-            ("a=LEADER c=UNREACHABLE d=FOLLOWER", false, "once c can vote"),
-            ("a=LEADER c=FOLLOWER d=FOLLOWER e=FOLLOWER", false, "outdated or incomplete"),
-            ("a=LEADER c=FOLLOWER d=FOLLOWER", true, "days old"),
+        assert_eq!(next_step("a=LEADER b=FOLLOWER c=FOLLOWER d=FOLLOWER", false), "Remove b");
+        assert_eq!(next_step("c=LEADER a=FOLLOWER b=UNREACHABLE d=FOLLOWER", false), "Remove b");
+        for role in ["LEARNER", "UNREACHABLE"] {
+            let step = next_step(&format!("a=LEADER c={role} d=FOLLOWER"), false);
+            assert!(step.starts_with("Wait") && step.contains("c can vote"), "{step}");
+        }
+    }
+
+    #[test]
+    fn join_fails_if_it_leaves_members_that_were_not_asked_for() {
+        for (members, is_expired, kind, reason) in [
+            ("c=LEADER d=FOLLOWER", true, "Nothing", ""),
+            ("c=UNREACHABLE d=LEADER", false, "Nothing", ""),
+            ("a=LEADER d=FOLLOWER", false, "Leave", "peer port c"),
+            ("c=LEADER d=FOLLOWER e=FOLLOWER", true, "Leave", "days old"),
+            ("c=LEADER d=FOLLOWER e=FOLLOWER", false, "Refuse", "outdated or incomplete"),
+            ("a=LEADER c=FOLLOWER d=FOLLOWER e=FOLLOWER", false, "Refuse", "outdated or incomplete"),
+            ("a=LEADER c=FOLLOWER d=FOLLOWER", true, "Refuse", "days old"),
+            ("d=LEADER c=FOLLOWER c=UNREACHABLE", false, "Refuse", "remuda cluster remove 3"),
         ] {
-            assert!(next_removal(members, is_expired).is_err_and(|problem| problem.contains(reason)), "{members}");
+            let step = next_step(members, is_expired);
+            assert!(step.starts_with(kind) && step.contains(reason), "{members}: {step}");
         }
     }
 }

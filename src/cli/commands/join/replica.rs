@@ -18,7 +18,7 @@ use super::certificate::{
 };
 use super::files::{Layout, NewFile, User};
 use super::membership::{Findings, Membership};
-use super::replica_settings::{self, ClusterSettings, choose_admin_address, choose_listen_address};
+use super::replica_settings::{self, ClusterSettings, choose_admin_address, choose_listen_address, listed_replicas};
 use super::restore::Restore;
 use super::settings::SettingsFile;
 use super::startup::StartupCheck;
@@ -79,7 +79,11 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
         }
     }
 
-    let mut cluster = ClusterSettings::new(bundle, current, current.is_none_or(|current| current.bootstrap));
+    // An empty replica can only find the cluster through its settings, and the former replicas may be the only members.
+    let former_members = if findings.has_data { &[][..] } else { &findings.former_members };
+    let listed = listed_replicas(bundle, current, &data_dir);
+    let mut cluster =
+        ClusterSettings::new(bundle, listed, former_members, current.is_none_or(|current| current.bootstrap));
     // Leave the settings of a running replica alone if only its certificate is renewed.
     let is_renewal = findings.has_data && current.is_some_and(|current| current.cluster == cluster.members);
     cluster.bootstrap &= membership.is_none() || is_renewal;
@@ -103,7 +107,7 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     let listen = &config.listen;
     let started = match membership {
         // A renewal must succeed while the cluster is down, because expired certificates may be the cause.
-        Some(_) if findings.has_data && !findings.has_leader => {
+        Some(_) if findings.has_data && !findings.has_leader && findings.former_members.is_empty() => {
             notes.push("no leader responds, so the cluster's members were not changed".to_owned());
             StartupCheck::Listening(listen.peer)
         }
@@ -150,7 +154,7 @@ fn check_is_for_this_machine(bundle: &Bundle, current: Option<&ServerConfig>, ar
 fn lists_same_replicas(bundle: &Bundle, current: Option<&ServerConfig>) -> bool {
     current.is_some_and(|current| {
         current.cluster.len() == bundle.replicas.len()
-            && ClusterSettings::new(bundle, Some(current), true).members == current.cluster
+            && ClusterSettings::new(bundle, current.cluster.clone(), &[], true).members == current.cluster
     })
 }
 

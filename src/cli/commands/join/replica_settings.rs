@@ -3,8 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+use std::path::Path;
 
 use remuda_server::config::{MemberAddress, ServerConfig};
+use remuda_server::raft::data_dir::stored_replica_id;
+use remuda_server::raft::types::ASSIGNED_FROM;
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -25,20 +28,29 @@ pub(super) struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// Merges a bundle's list of replicas into the one in the current settings. Existing replicas keep their IDs,
-    /// because a founding replica's ID is also stored in its data directory. A replica is only dropped if the bundle
-    /// lists it as removed.
-    pub(super) fn new(bundle: &Bundle, current: Option<&ServerConfig>, bootstrap: bool) -> Self {
-        let mut members = current.map(|current| current.cluster.clone()).unwrap_or_default();
+    /// Merges a bundle's list of replicas into the `listed` ones. A replica is only dropped if the bundle lists it as
+    /// removed, and `former_members` does not have it.
+    ///
+    /// The IDs only matter for creating a cluster. Listed replicas keep theirs, because `replica_id` refers to one, and
+    /// must match the data directory of a founder.
+    pub(super) fn new(
+        bundle: &Bundle,
+        listed: BTreeMap<u64, MemberAddress>,
+        former_members: &[ReplicaAddress],
+        bootstrap: bool,
+    ) -> Self {
+        let mut members = listed;
         let mut last_id = members.keys().next_back().copied().unwrap_or(0);
-        members.retain(|_, member| bundle.former_replicas.iter().all(|former| former.peer_endpoint() != member.peer));
+        let dropped = || bundle.former_replicas.iter().filter(|former| !former_members.contains(former));
+        members.retain(|_, member| dropped().all(|former| former.peer_endpoint() != member.peer));
+
         let mut replica_id = 0;
-        for replica in &bundle.replicas {
+        for replica in bundle.replicas.iter().chain(former_members) {
             let peer = replica.peer_endpoint();
             let known = members.iter().find(|(_, member)| member.peer == peer).map(|(id, _)| *id);
             let id = known.unwrap_or_else(|| {
                 last_id += 1;
-                members.insert(last_id, MemberAddress { peer, client: Some(replica.to_string()) });
+                members.insert(last_id, member_address(replica));
                 last_id
             });
             if replica == bundle.address() {
@@ -91,6 +103,26 @@ impl ClusterSettings {
         };
         self.members.iter().map(entry).collect::<Vec<_>>().into()
     }
+}
+
+/// Returns the replicas that this machine already has IDs for. These are the ones in its `current` settings. Without
+/// settings, it is the replica whose data has been moved to `data_dir`, if any.
+pub(super) fn listed_replicas(
+    bundle: &Bundle,
+    current: Option<&ServerConfig>,
+    data_dir: &Path,
+) -> BTreeMap<u64, MemberAddress> {
+    match current {
+        Some(current) => current.cluster.clone(),
+        None => {
+            let founder_id = stored_replica_id(data_dir).filter(|id| *id < ASSIGNED_FROM && bundle.cluster_exists);
+            founder_id.map(|id| (id, member_address(bundle.address()))).into_iter().collect()
+        }
+    }
+}
+
+fn member_address(replica: &ReplicaAddress) -> MemberAddress {
+    MemberAddress { peer: replica.peer_endpoint(), client: Some(replica.to_string()) }
 }
 
 /// Returns the local address on which the replica with the public `address` should listen for clients. Fails if
@@ -195,7 +227,7 @@ mod tests {
         };
 
         let amended = |text: &str| {
-            let cluster = ClusterSettings::new(&bundle, Some(&load(text)), false);
+            let cluster = ClusterSettings::new(&bundle, load(text).cluster, &[], false);
             assert_eq!(cluster.replica_id, 2);
             cluster.amend(text).unwrap()
         };

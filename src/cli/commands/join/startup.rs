@@ -27,7 +27,7 @@ pub(super) enum StartupCheck {
     /// The replica's peer port accepts connections. A replica of a new cluster cannot get any further until the other
     /// replicas have joined.
     Listening(SocketAddr),
-    /// The replica is a voter in its cluster.
+    /// The replica is a voter, and the cluster has no members other than the bundle's.
     Voting(Box<Membership>),
     /// The agent with this state directory serves a worker.
     Serving(PathBuf),
@@ -105,7 +105,8 @@ impl StartupCheck {
             );
             return Ok(());
         }
-        self.wait(|| Ok(())).await.map_err(|problem| Failure::other(format!("the replica cannot vote: {problem}")))
+        let completed = self.wait(|| Ok(())).await;
+        completed.map_err(|problem| Failure::other(format!("the replica {}: {problem}", self.failure())))
     }
 
     /// Returns the phrase that follows the service's name in the error message if this check does not pass.
