@@ -15,7 +15,7 @@ use remuda_registry::{Command, Request};
 use remuda_wire::raft::v1 as peer;
 
 use super::{Change, IN_STEP_BYTES, LogEnds, Progress, behind, plan};
-use crate::raft::introduction::ask;
+use crate::raft::introduction::{ANSWER_TIMEOUT, ask};
 use crate::raft::node::Node;
 use crate::raft::types::{ASSIGNED_FROM, Member, ReplicaId, StoredMembership, TypeConfig};
 use crate::raft_runtime::spawn_blocking;
@@ -109,6 +109,21 @@ impl Node {
     /// with a quorum.
     pub(in crate::raft) fn membership_status_of(&self, caller: &peer::Caller) -> Option<peer::Standing> {
         self.last_known_status_of(caller).filter(|_| self.clock().has_quorum())
+    }
+
+    /// Like [`Self::membership_status_of`], but has a quorum confirm this leader before it tells a replica that it is
+    /// not a member. `failover` replaces a leader before its lease has expired, and the successor may have added that
+    /// replica since.
+    pub(in crate::raft) async fn confirmed_status_of(&self, caller: &peer::Caller) -> Option<peer::Standing> {
+        let status = self.membership_status_of(caller)?;
+        // A caller without an id has no data to discard.
+        if status.is_member || caller.replica_id == 0 {
+            return Some(status);
+        }
+
+        let deadline = Instant::now() + ANSWER_TIMEOUT / 2;
+        let is_confirmed = self.confirm_as_leader(deadline).await.is_ok();
+        self.membership_status_of(caller).filter(|_| is_confirmed)
     }
 
     /// Returns what this leader knows about the caller, even if it has lost its quorum. Returns `None` on a follower.

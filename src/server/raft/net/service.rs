@@ -120,10 +120,11 @@ impl PeerService for Service {
             service.early_callers.record_endpoint(&request.peer_endpoint);
             return Ok(Response::new(introduction.answer(String::new(), &[], None)));
         };
-        let standing = request.caller.as_ref().and_then(|caller| {
+        let mut standing = None;
+        if let Some(caller) = &request.caller {
             node.parties().record_address(caller, &request.peer_endpoint);
-            node.membership_status_of(caller)
-        });
+            standing = node.confirmed_status_of(caller).await;
+        }
         let unconfirmed_standing =
             request.caller.filter(|_| standing.is_none()).and_then(|caller| node.last_known_status_of(&caller));
 
