@@ -94,7 +94,10 @@ impl Default for LogOptions {
         // This is long enough to load a million workers and elect a leader.
         let settles_in = Duration::from_secs(30);
         let gathers_for = Duration::from_millis(20);
-        LogOptions { tail_bytes: 32 << 20, write_buffer: 16 << 20, journal: 12 << 20, gathers_for, settles_in }
+        let journal = 12 << 20;
+        #[cfg(test)]
+        let journal = crate::raft::simulation::disk::adapt_journal_size(journal);
+        LogOptions { tail_bytes: 32 << 20, write_buffer: 16 << 20, journal, gathers_for, settles_in }
     }
 }
 

@@ -6,6 +6,7 @@ mod cluster;
 mod crash;
 mod failover;
 mod founders;
+mod guards;
 mod heartbeat;
 mod joined;
 pub(super) mod machine;

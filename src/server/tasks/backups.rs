@@ -353,6 +353,7 @@ fn write_synced(snapshot: &SnapshotDir, path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::simulation::power::{Loss, Volume};
     use crate::raft::state::manifest::Manifest;
     use crate::raft::state::record::AppliedRecord;
 
@@ -387,6 +388,28 @@ mod tests {
         assert!(backup.is_current(6, false).unwrap() && backup.is_current(6, true).is_err());
         fs::write(&backup.path, "").unwrap();
         assert!(!backup.is_current(7, true).unwrap());
+    }
+
+    #[test]
+    fn power_failure_before_any_sync_leaves_a_complete_backup() {
+        let [state, backups] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let directory = BackupDirectory { keep: 1, ..directory(backups.path()) };
+        fs::write(state.path().join("CURRENT"), "rows").unwrap();
+        directory.write(&snapshot(state.path(), CLUSTER, 7), UNIX_EPOCH).unwrap();
+
+        let losses = [Loss::Everything, Loss::Writes];
+        let volume = Volume::new(backups.path());
+        volume.record_images(&losses);
+        directory.write(&snapshot(state.path(), CLUSTER, 8), UNIX_EPOCH).unwrap();
+        let during = volume.take_images().into_iter().map(|image| (image, 7));
+
+        for (image, revision) in during.chain(losses.map(|loss| (volume.image(loss), 8))) {
+            let left = tempfile::tempdir().unwrap();
+            image.write_to(left.path());
+            let files = self::directory(left.path()).list_files(CLUSTER, FINISHED_SUFFIX).unwrap();
+            assert!(files.iter().all(|file| file.is_current(0, false).unwrap()), "{}", image.describe());
+            assert!(files.iter().any(|file| file.revision >= revision), "{}", image.describe());
+        }
     }
 
     #[test]

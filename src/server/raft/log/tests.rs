@@ -10,6 +10,7 @@ mod conformance;
 #[cfg(debug_assertions)]
 pub(in crate::raft) mod crash;
 mod damage;
+mod every_sync;
 mod full_disk;
 mod lost_tail;
 mod machine;

@@ -254,3 +254,21 @@ fn only_a_process_at_the_members_own_address_replaces_it() {
     assert_eq!(cluster.plan(), None);
     assert_eq!(Some(admission(cluster.voters(), &cluster.progress, newcomer)), replaced);
 }
+
+#[test]
+fn member_is_not_replaced_unless_the_others_are_a_majority() {
+    let member = |id: ReplicaId, answers| {
+        let silent_for = Duration::from_secs(60);
+        (
+            id,
+            Progress { peer: id.to_string(), answers, silent_for, behind: 0, was_in_step: answers, caught_up: answers },
+        )
+    };
+    let newcomer = Member { peer: "3".to_owned(), ..Member::default() };
+
+    for (second_responds, lost) in [(true, Some(3)), (false, None)] {
+        let progress = BTreeMap::from([member(1, true), member(2, second_responds), member(3, false)]);
+        let change = admission(&[1, 2, 3].into(), &progress, newcomer.clone());
+        assert_eq!(change, Change::Admit { newcomer: newcomer.clone(), lost });
+    }
+}

@@ -1,13 +1,15 @@
 //! The simulated clients, which generate the workload and check that these properties hold in every scenario:
 //!
 //! * All replicas apply the same entry at each revision, and have the same checksum afterward.
+//! * A term has at most one leader, and log time never runs ahead of real time.
+//! * A write is applied at most once: at the revision that its client was told, and never if it was told "no effect".
 //! * A read sees every write that was acknowledged before it began.
 //! * A lease whose holder keeps renewing it never expires.
 //!
 //! Calls go to the replicas in turn and do not wait for each other, like those of many clients.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,9 +21,9 @@ use remuda_registry::{Command, Digest, Millis, Outcome, ReplicaId, Request, Revi
 use remuda_wire::raft::v1 as peer;
 
 use super::cluster::{Cluster, WAIT_TIMEOUT};
-use super::system::now;
-use super::{HostId, ms};
-use crate::raft::propose::Committed;
+use super::system::{current_host, now};
+use super::{HostId, ms, power};
+use crate::raft::propose::{Committed, Proposed};
 use crate::raft::{AppliedEntry, RelaySink, Sink};
 
 const POOL: &str = "ci";
@@ -44,6 +46,11 @@ struct EntryRecord {
 #[derive(Default)]
 pub(super) struct History {
     entries: Mutex<BTreeMap<Revision, EntryRecord>>,
+    /// The log time of the first entry, which is not zero in a recovered cluster.
+    first_log_time: OnceLock<Duration>,
+    leaders: Mutex<BTreeMap<u64, HostId>>,
+    /// The revision of each numbered write that is known to be applied, or `None` if it was said to have no effect.
+    outcomes: Mutex<BTreeMap<usize, Option<Revision>>>,
     /// The highest revision of an acknowledged write.
     acknowledged: Mutex<Revision>,
     /// The times at which writes succeeded.
@@ -57,6 +64,28 @@ impl History {
         *self.acknowledged.lock()
     }
 
+    /// Records what a replica has done with a numbered write, or what its client was told. All of these must agree.
+    fn record_outcome(&self, number: usize, outcome: Option<Revision>) {
+        let earlier = *self.outcomes.lock().entry(number).or_insert(outcome);
+        assert_eq!(earlier, outcome, "write {number} has two outcomes");
+    }
+
+    /// Records the response to a write that began when `earlier` had been acknowledged.
+    fn record_response(&self, number: Option<usize>, earlier: Revision, response: &Proposed) {
+        let revision = match response {
+            Ok(committed) => Some(committed.revision),
+            Err(error) if error.is_absent() => None,
+            Err(_) => return,
+        };
+        number.into_iter().for_each(|number| self.record_outcome(number, revision));
+
+        let Some(revision) = revision else { return };
+        assert!(revision > earlier, "a write was ordered before revision {earlier}");
+        self.writes.lock().push(now());
+        let mut acknowledged = self.acknowledged.lock();
+        *acknowledged = revision.max(*acknowledged);
+    }
+
     /// Returns the longest time without a successful write between `since` and now.
     pub(super) fn longest_gap(&self, since: Duration) -> Duration {
         let mut times = vec![since];
@@ -68,6 +97,17 @@ impl History {
 
 impl Sink for History {
     fn published(&self, entry: AppliedEntry) {
+        if power::has_failed() {
+            return;
+        }
+        let log_time = ms(entry.log_time.0);
+        assert!(log_time <= *self.first_log_time.get_or_init(|| log_time) + now(), "log time has reached {log_time:?}");
+        for request in entry.frame.iter().flat_map(|frame| &frame.requests) {
+            number_of(&request.command)
+                .into_iter()
+                .for_each(|number| self.record_outcome(number, Some(entry.revision)));
+        }
+
         let commands = entry.executed.map(|executed| executed.frame.clone());
         let record = EntryRecord { term: entry.term, digest: entry.digest, commands };
 
@@ -78,11 +118,17 @@ impl Sink for History {
     }
 
     fn jumped(&self, _revision: Revision) {}
+
+    fn leads(&self, term: u64) {
+        if !power::has_failed() {
+            assert_eq!(self.leaders.lock().insert(term, current_host()), None, "term {term} has had two leaders");
+        }
+    }
 }
 
 impl RelaySink for History {
     fn relayed(&self, _from: ReplicaId, _term: u64, _request: peer::RelayRequest) -> Option<peer::RelayResponse> {
-        None
+        Some(peer::RelayResponse::default())
     }
 }
 
@@ -95,6 +141,12 @@ pub(super) struct Clients {
     lease: Option<Renewal>,
     calls: usize,
     next_call_at: Duration,
+}
+
+impl Clients {
+    pub(super) fn are_running(&self) -> bool {
+        self.lease.is_some()
+    }
 }
 
 impl Cluster {
@@ -144,7 +196,7 @@ impl Cluster {
         hosts.retain(|host| !self.clients.unreachable.contains(host));
         if let Some(lease) = self.clients.lease.clone().filter(|_| !hosts.is_empty()) {
             let host = hosts[self.clients.calls % hosts.len()];
-            self.write(host, Command::Tick);
+            self.write(host, numbered_write(self.clients.calls));
             self.renew_if_due(host, lease);
             if self.clients.calls.is_multiple_of(READ_EVERY) {
                 self.read(host);
@@ -166,14 +218,12 @@ impl Cluster {
     pub(super) fn write(&mut self, host: HostId, command: Command) {
         let history = Arc::clone(&self.clients.history);
         let earlier = history.acknowledged();
+        let number = number_of(&command);
         self.spawn(host, |replica| async move {
             let results = replica.node.propose(vec![Request::unmarked(command)], Instant::now() + CALL_TIMEOUT).await;
-            let Ok(committed) = &results[0] else { return };
-            assert!(committed.revision > earlier, "a write was ordered before revision {earlier}");
-
-            history.writes.lock().push(now());
-            let mut acknowledged = history.acknowledged.lock();
-            *acknowledged = committed.revision.max(*acknowledged);
+            if !power::has_failed() {
+                history.record_response(number, earlier, &results[0]);
+            }
         });
     }
 
@@ -212,6 +262,17 @@ impl Cluster {
         let is_renewed = matches!(&result, Ok(Outcome::Renewed { results }) if results[0].is_ok());
         assert!(is_renewed, "the lease has expired although its holder kept renewing it: {result:?}");
     }
+}
+
+/// Returns a command that has no effect, and that can be recognized in the log.
+fn numbered_write(number: usize) -> Command {
+    Command::DeletePool { pool: "absent".into(), etag: None, actor: number.to_string().into() }
+}
+
+/// Returns the number of a command from [`numbered_write`].
+fn number_of(command: &Command) -> Option<usize> {
+    let Command::DeletePool { actor, .. } = command else { return None };
+    actor.parse().ok()
 }
 
 /// Returns a command of about `bytes` that has no effect.

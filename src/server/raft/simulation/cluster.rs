@@ -1,6 +1,7 @@
 //! Starts and stops simulated replicas, and advances time from one event to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,16 +15,21 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::clients::Clients;
+use super::durability::Recording;
 use super::network::{endpoint_of, with_interface, with_network};
+use super::power::{Image, Loss, Volume};
 use super::system::{self, now};
 use super::{HostId, ms};
 use crate::metrics::Metrics;
-use crate::raft::{Hooks, Node, NodeSettings, StopReason};
+use crate::raft::state::rows::wait_for_unused_readers;
+use crate::raft::{Hooks, Node, NodeSettings};
 use crate::tasks::renewals::Renewals;
 use crate::tasks::{coordinator, digest};
 
 /// How long a scenario waits for something whose duration it does not check.
 pub(super) const WAIT_TIMEOUT: Duration = ms(30_000);
+/// The name of a replica's data directory on its host's disk.
+pub(super) const DATA_DIR: &str = "data";
 
 /// The parts of a started replica that clients call.
 #[derive(Clone)]
@@ -49,15 +55,38 @@ struct Process {
     error: Arc<OnceLock<String>>,
 }
 
+impl Process {
+    fn new(host: HostId) -> Process {
+        let clock_offset = ms(rand::random_range(0..100));
+        let runtime = system::on_host(host, clock_offset, || Builder::new_current_thread().enable_all().build());
+        Process {
+            runtime: runtime.unwrap(),
+            clock_offset,
+            wakes_at: Some(now()),
+            is_paused: false,
+            node: Arc::default(),
+            replica: Arc::default(),
+            error: Arc::default(),
+        }
+    }
+}
+
 pub(super) struct Cluster {
     directory: PathBuf,
     pub(super) founders: u64,
     /// Changes the default settings of the replicas that start from now on.
     pub(super) configure: fn(&mut NodeSettings),
     processes: BTreeMap<HostId, Process>,
+    volumes: BTreeMap<HostId, Volume>,
+    /// The `replica_id` and the list of replicas of the hosts that do not have the founders' settings.
+    lists: BTreeMap<HostId, (Option<ReplicaId>, Vec<HostId>)>,
+    pub(super) recording: Option<Recording>,
     pub(super) clients: Clients,
     /// The hosts whose replicas have a reason to stop themselves. It is a failure if any other one does.
     pub(super) may_stop: BTreeSet<HostId>,
+    /// The hosts whose replicas are removed or reverted. It is a failure if another healthy one gives up its data or its
+    /// vote.
+    pub(super) may_discard: BTreeSet<HostId>,
     /// The errors of the replicas that have stopped themselves, and have not been started again.
     pub(super) errors: BTreeMap<HostId, String>,
 }
@@ -70,14 +99,34 @@ impl Cluster {
             founders,
             configure: |_| (),
             processes: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            lists: BTreeMap::new(),
+            recording: None,
             clients: Clients::default(),
             may_stop: BTreeSet::new(),
+            may_discard: BTreeSet::new(),
             errors: BTreeMap::new(),
         }
     }
 
     pub(super) fn data_dir(&self, host: HostId) -> PathBuf {
-        self.directory.join(host.to_string())
+        self.directory.join(host.to_string()).join(DATA_DIR)
+    }
+
+    /// Returns a path for the scenario's own files about `host`, which power failures do not affect.
+    pub(super) fn scratch_dir(&self, host: HostId, name: &str) -> PathBuf {
+        self.directory.join(format!("{host}.{name}"))
+    }
+
+    /// Returns the disk of `host`.
+    pub(super) fn volume(&mut self, host: HostId) -> &Volume {
+        self.volumes.entry(host).or_insert_with(|| Volume::new(&self.directory.join(host.to_string())))
+    }
+
+    /// Makes the settings on `host` list `replicas`, numbered by position. They cannot create a cluster.
+    pub(super) fn set_listed_replicas(&mut self, host: HostId, replicas: &[HostId], has_replica_id: bool) {
+        let id = (1..).zip(replicas).find(|(_, listed)| **listed == host).map(|(id, _)| ReplicaId(id));
+        self.lists.insert(host, (id.filter(|_| has_replica_id), replicas.to_vec()));
     }
 
     /// Starts the cluster's initial replicas and the clients, and returns the leader and its followers.
@@ -101,18 +150,8 @@ impl Cluster {
             return;
         }
 
-        let clock_offset = ms(rand::random_range(0..100));
-        let runtime = system::on_host(host, clock_offset, || Builder::new_current_thread().enable_all().build());
-        let process = Process {
-            runtime: runtime.unwrap(),
-            clock_offset,
-            wakes_at: Some(now()),
-            is_paused: false,
-            node: Arc::default(),
-            replica: Arc::default(),
-            error: Arc::default(),
-        };
-
+        self.volume(host);
+        let process = Process::new(host);
         let history = Arc::clone(&self.clients.history);
         let hooks = Hooks { sink: Arc::clone(&history) as _, relay: history, progress: watch::Sender::default() };
         let running = run_replica(self.settings(host), hooks, process.node.clone(), process.replica.clone());
@@ -123,11 +162,13 @@ impl Cluster {
     }
 
     fn settings(&self, host: HostId) -> NodeSettings {
-        let peers = (1..=self.founders).map(|id| (ReplicaId(id), endpoint_of(id))).collect();
-        let id = (host <= self.founders).then_some(ReplicaId(host));
+        let founders = ((host <= self.founders).then_some(ReplicaId(host)), Vec::from_iter(1..=self.founders));
+        let (id, listed) = self.lists.get(&host).cloned().unwrap_or(founders);
+        let peers = (1..).zip(listed).map(|(id, listed)| (ReplicaId(id), endpoint_of(listed))).collect();
         let mut settings = NodeSettings::new(self.data_dir(host), id, peers, ([127, 0, 0, 1], 0).into());
 
         settings.peer_advertise = endpoint_of(host);
+        settings.may_found = !self.lists.contains_key(&host);
         settings.entry_digests = true;
         (self.configure)(&mut settings);
         settings
@@ -136,18 +177,19 @@ impl Cluster {
     /// Waits until Raft runs on `host`, or until its replica has failed to start.
     pub(super) fn wait_until_raft_runs(&mut self, host: HostId) {
         self.run_until("Raft runs", WAIT_TIMEOUT, |cluster| {
-            cluster.errors.contains_key(&host) || cluster.processes[&host].node.get().is_some()
+            cluster.errors.contains_key(&host) || cluster.node(host).is_some()
         });
     }
 
-    /// Ends the process on `host` at once. Whatever it has not synced is lost.
+    /// Ends the process on `host` once it has started. The writes that were still queued are lost.
     pub(super) fn kill(&mut self, host: HostId) {
-        // Only the node gives access to the state database, which must be closed before the next start.
         self.wait_until_raft_runs(host);
-        self.remove_process(host);
+        self.kill_now(host);
     }
 
-    fn remove_process(&mut self, host: HostId) {
+    /// Ends the process on `host` even if it is still starting.
+    pub(super) fn kill_now(&mut self, host: HostId) {
+        self.check_data_is_kept(host);
         let Some(process) = self.processes.remove(&host) else { return };
         let state = process.node.get().map(|node| {
             node.inner.slot.write().take();
@@ -159,6 +201,48 @@ impl Cluster {
             assert_eq!(Arc::strong_count(&state), 1, "the killed replica's state is still in use");
             state.close();
         }
+        wait_for_unused_readers();
+    }
+
+    pub(super) fn kill_all(&mut self) {
+        Vec::from_iter(self.processes.keys().copied()).into_iter().for_each(|host| self.kill_now(host));
+    }
+
+    /// Ends the process on `host`, if it has one, and applies `loss` to what is not synced on its disk.
+    pub(super) fn cut_power(&mut self, host: HostId, loss: Loss) {
+        let image = self.volume(host).image(loss);
+        self.end_with_image(host, &image);
+    }
+
+    fn end_with_image(&mut self, host: HostId, image: &Image) {
+        self.kill_now(host);
+        with_network(|network| network.discard_unsent(host));
+        self.volume(host).restore(image);
+    }
+
+    /// Runs a command such as `remuda recover` on `host`, whose replica must be stopped.
+    pub(super) fn run_command<T: Send + 'static>(
+        &mut self,
+        host: HostId,
+        command: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        self.volume(host);
+        let process = Process::new(host);
+        let task = process.runtime.spawn(command.boxed());
+        assert!(self.processes.insert(host, process).is_none(), "the replica on host {host} is still running");
+
+        self.run_until("the command ends", WAIT_TIMEOUT, |_| task.is_finished());
+        self.kill_now(host);
+        task.now_or_never().unwrap().unwrap()
+    }
+
+    pub(super) fn is_running(&self, host: HostId) -> bool {
+        self.processes.contains_key(&host)
+    }
+
+    /// Returns the node on `host`, or `None` if its Raft is not running.
+    pub(super) fn node(&self, host: HostId) -> Option<&Node> {
+        self.processes.get(&host)?.node.get()
     }
 
     pub(super) fn set_paused(&mut self, host: HostId, is_paused: bool) {
@@ -255,32 +339,74 @@ impl Cluster {
         }
 
         let mut next_event = with_network(|network| network.next_event()).unwrap_or(limit).min(limit).min(next_call);
-        for (host, process) in self.processes.iter_mut().filter(|(_, process)| !process.is_paused) {
-            let Some(wakes_at) = process.wakes_at else { continue };
+        for host in Vec::from_iter(self.processes.keys().copied()) {
+            let process = &self.processes[&host];
+            let Some(wakes_at) = process.wakes_at.filter(|_| !process.is_paused) else { continue };
             next_event = next_event.min(wakes_at);
             if wakes_at <= now() {
-                let run = || system::run_until_idle(&process.runtime);
-                process.wakes_at = system::on_host(*host, process.clock_offset, run);
+                self.run_process(host);
             }
         }
 
+        self.update_recording();
         self.remove_exited_processes();
         system::advance_to(next_event.max(now()));
+    }
+
+    fn run_process(&mut self, host: HostId) {
+        let process = self.processes.get_mut(&host).unwrap();
+        let was_starting = process.node.get().is_none();
+        process.wakes_at = system::on_host(host, process.clock_offset, || system::run_until_idle(&process.runtime));
+        wait_for_unused_readers();
+
+        if let Some(image) = self.volume(host).take_failure() {
+            tracing::info!(host, "POWER FAILURE");
+            self.end_with_image(host, &image);
+        } else if was_starting {
+            self.check_data_is_kept(host);
+        }
     }
 
     fn remove_exited_processes(&mut self) {
         let errors = self.processes.iter().filter_map(|(host, process)| Some((*host, process.error.get()?.clone())));
         for (host, error) in errors.collect::<Vec<_>>() {
-            assert!(self.may_stop.contains(&host), "the healthy replica on host {host} has stopped: {error}");
+            let is_removed = self.may_discard.contains(&host) && error.contains("not a member");
+            assert!(
+                is_removed || self.may_stop.contains(&host),
+                "the healthy replica on host {host} has stopped: {error}"
+            );
             tracing::info!(host, error, "EXIT");
-            self.remove_process(host);
+            self.kill_now(host);
             self.errors.insert(host, error);
+        }
+    }
+
+    /// Asserts that the replica on `host` has not set its data aside or given up its vote without a reason.
+    fn check_data_is_kept(&self, host: HostId) {
+        if self.may_stop.contains(&host) || self.may_discard.contains(&host) {
+            return;
+        }
+
+        let data_dir = self.data_dir(host);
+        let mut names = fs::read_dir(&data_dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
+        let has_discarded = names.any(|name| name.to_string_lossy().starts_with("replica.removed"));
+        assert!(!has_discarded, "the healthy replica on host {host} has discarded its data");
+        assert!(!data_dir.join("replica/reverted").exists(), "the healthy replica on host {host} counts as reverted");
+    }
+
+    /// Runs the watchdog's check for lost files, which must not stop a healthy replica.
+    pub(super) fn check_files(&mut self) {
+        for host in self.serving().into_iter().filter(|host| !self.may_stop.contains(host)) {
+            self.inspect(host, |node| {
+                node.check_files(&node.required_files());
+                assert!(!node.is_stopping(), "the healthy replica on host {host} has found a file missing");
+            });
         }
     }
 }
 
 /// Runs a node with the tasks that compare checksums, renew leases and let them expire. Returns the error with which
-/// the process would exit, unless the replica was removed from the cluster.
+/// the process would exit.
 async fn run_replica(
     settings: NodeSettings,
     hooks: Hooks,
@@ -300,8 +426,5 @@ async fn run_replica(
     tokio::spawn(coordinator::run(node.clone(), Arc::clone(&renewals), CancellationToken::new()));
     serving.get_or_init(|| Replica { node: node.clone(), renewals });
 
-    match node.stopped().await {
-        StopReason::Removed(reason) if reason.contains("not a member") => Ok(()),
-        reason => Err(format!("{reason:?}")),
-    }
+    Err(format!("{:?}", node.stopped().await))
 }

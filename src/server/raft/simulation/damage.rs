@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use rand::seq::IndexedRandom as _;
 
 use super::cluster::{Cluster, WAIT_TIMEOUT};
-use super::network::endpoint_of;
 use super::{HostId, ms};
 use crate::raft::new_cluster::examine;
 use crate::raft::state::archive::{self, Archive};
@@ -16,7 +15,7 @@ use crate::raft::state::archive::{self, Archive};
 pub(super) type FileKind = (&'static str, &'static str);
 
 pub(super) const STATE_TABLE: FileKind = ("state/db-", ".sst");
-const FILE_KINDS: &[FileKind] = &[
+pub(super) const FILE_KINDS: &[FileKind] = &[
     STATE_TABLE,
     ("state/db-", "MANIFEST-"),
     ("state/db-", "OPTIONS-"),
@@ -63,12 +62,13 @@ impl Cluster {
         let mut byte = [0];
         file.read_exact_at(&mut byte, offset).unwrap();
         file.write_all_at(&[byte[0] ^ (1 << rand::random_range(0..8))], offset).unwrap();
+        file.sync_all().unwrap();
     }
 
     /// Restarts the replica on `host`, and copies its data directory for [`Cluster::revert_disk`] while it is down.
     pub(super) fn copy_disk(&mut self, host: HostId) {
         self.kill(host);
-        copy_directory(&self.data_dir(host), &self.data_dir(host).with_extension("copy"));
+        copy_directory(&self.data_dir(host), &self.scratch_dir(host, "copy"));
         self.start_replica(host);
         self.converge(WAIT_TIMEOUT);
     }
@@ -77,13 +77,18 @@ impl Cluster {
     pub(super) fn revert_disk(&mut self, host: HostId) {
         tracing::info!(host, "REVERT");
         fs::remove_dir_all(self.data_dir(host)).unwrap();
-        fs::rename(self.data_dir(host).with_extension("copy"), self.data_dir(host)).unwrap();
+        fs::rename(self.scratch_dir(host, "copy"), self.data_dir(host)).unwrap();
+        self.volume(host).sync_everything();
+        self.may_discard.insert(host);
     }
 
     /// Replaces a stopped replica with an empty one, as its error tells the operator to.
     pub(super) fn replace_replica(&mut self, host: HostId) {
         tracing::info!(host, "REPLACE");
         fs::remove_dir_all(self.data_dir(host).join("replica")).unwrap();
+        self.volume(host).sync_everything();
+        // Its damage may already have made it set data aside.
+        self.may_discard.insert(host);
         self.may_stop.remove(&host);
         self.start_replica(host);
 
@@ -92,16 +97,10 @@ impl Cluster {
         self.add_replica(host);
     }
 
-    /// Adds the empty replica that runs on `host` to the cluster.
-    pub(super) fn add_replica(&mut self, host: HostId) {
-        let (leader, _) = self.roles();
-        self.call(leader, |replica| async move { replica.node.add_replicas(&[endpoint_of(host)]).await }).unwrap();
-    }
-
     /// Saves a backup on `host`. That may fail on a damaged replica, but a backup that is saved must be restorable and
     /// must include all that the replica had applied.
     pub(super) fn check_backup(&mut self, host: HostId) {
-        let unpacked = self.data_dir(host).with_extension("backup");
+        let unpacked = self.scratch_dir(host, "backup");
         let may_fail = self.may_stop.contains(&host);
 
         let task = self.spawn(host, |replica| async move {

@@ -1,17 +1,16 @@
 //! Models how long a replica's disk takes. The data itself goes to real files once that time has passed, so a crash
-//! loses whatever was still waiting. A power failure also loses what RocksDB has written to its log without a sync.
+//! loses whatever was still waiting. `power` decides what a power failure loses besides.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::fd::RawFd;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::{HostId, ms, system};
+
+/// The size of a simulated replica's journal. It is small, so that it often wraps around.
+pub(super) const JOURNAL_BYTES: u64 = 128 << 10;
 
 /// The condition of one host's disk.
 #[derive(Debug, Clone, Copy, Default)]
@@ -24,27 +23,6 @@ pub(super) struct Disk {
 
 thread_local! {
     static DISKS: RefCell<BTreeMap<HostId, Disk>> = const { RefCell::new(BTreeMap::new()) };
-}
-
-/// The length that each file had when it was last synced.
-static SYNCED_LENGTHS: Mutex<BTreeMap<PathBuf, u64>> = Mutex::new(BTreeMap::new());
-
-pub(super) fn record_sync(file: RawFd) {
-    let link = format!("/proc/self/fd/{file}");
-    SYNCED_LENGTHS.lock().insert(fs::read_link(&link).unwrap(), fs::metadata(&link).unwrap().len());
-}
-
-/// Truncates each of RocksDB's write-ahead logs in `directory` at a random point after its last sync.
-pub(super) fn lose_unsynced_writes(directory: &Path) {
-    let kept_percent = if rand::random() { 0 } else { rand::random_range(0..=100) };
-    let files = fs::read_dir(directory.canonicalize().unwrap()).unwrap().map(|entry| entry.unwrap().path());
-
-    for path in files.filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
-        let file = fs::File::options().write(true).open(&path).unwrap();
-        let length = file.metadata().unwrap().len();
-        let synced = SYNCED_LENGTHS.lock().get(&path).map_or(0, |synced| length.min(*synced));
-        file.set_len(synced + (length - synced) * kept_percent / 100).unwrap();
-    }
 }
 
 pub(super) fn configure(host: HostId, change: impl FnOnce(&mut Disk)) {
@@ -72,6 +50,11 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
         }
         work()
     })
+}
+
+/// Returns the size of a new journal, which is `usual_bytes` outside of a simulation.
+pub(in crate::raft) fn adapt_journal_size(usual_bytes: u64) -> u64 {
+    if system::is_running() { JOURNAL_BYTES } else { usual_bytes }
 }
 
 /// Adapts the RocksDB options of a state database to the simulation. Automatic compactions are disabled, because their

@@ -4,14 +4,15 @@ use rand::seq::IndexedRandom as _;
 
 use super::clients::padding;
 use super::cluster::Cluster;
-use super::network::{with_interface, with_network};
+use super::network::with_interface;
+use super::power::Loss;
 use super::{HostId, disk, ms};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     /// The process dies, and the kernel closes its connections.
     Crash,
-    /// The host dies without closing its connections, and loses its unsynced writes.
+    /// The host dies without closing its connections, and loses some or all of what it has not synced.
     PowerLoss,
     /// The process stops running.
     Pause,
@@ -43,9 +44,8 @@ impl Cluster {
         match fault {
             Fault::Crash => self.kill(host),
             Fault::PowerLoss => {
-                self.kill(host);
-                with_network(|network| network.discard_unsent(host));
-                disk::lose_unsynced_writes(&self.data_dir(host).join("replica/log/rows"));
+                self.wait_until_raft_runs(host);
+                self.cut_power(host, Loss::random());
             }
             // This write makes sure that there is a large packet to lose.
             Fault::WrongMtu if self.serving().contains(&host) => self.write(host, padding(2_000)),

@@ -81,6 +81,8 @@ pub(super) struct Interface {
     pub(super) drops_large_packets: bool,
     /// Whether a firewall blocks the connections to this host's ports, but not those that it opens.
     pub(super) is_firewalled: bool,
+    /// The hosts to which a firewall refuses this one's new connections.
+    pub(super) cannot_call: BTreeSet<HostId>,
     /// A host with which this one cannot exchange packets.
     pub(super) cut_off_from: Option<HostId>,
     /// Another host to which this host's name resolves.
@@ -269,6 +271,10 @@ impl Network {
     /// Creates a simulated TCP connection as two pipes, one per direction. Returns the index of the pipe from the
     /// client to the server.
     fn open(&mut self, client: HostId, server: HostId) -> io::Result<usize> {
+        if self.interface(client).cannot_call.contains(&server) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+
         let index = self.pipes.len();
         let listener = self.interface(server).listener.as_ref();
         listener.and_then(|listener| listener.send(index + 1).ok()).ok_or(io::ErrorKind::ConnectionRefused)?;

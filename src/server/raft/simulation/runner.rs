@@ -11,8 +11,9 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 use tracing_subscriber::fmt::format::Writer;
 
-use super::cluster::{Cluster, WAIT_TIMEOUT};
+use super::cluster::{Cluster, DATA_DIR, WAIT_TIMEOUT};
 use super::damage::copy_directory;
+use super::disk::JOURNAL_BYTES;
 use super::network::with_network;
 use super::scenarios::{LONG_SCENARIOS, SCENARIOS};
 use super::system;
@@ -23,6 +24,9 @@ use crate::raft::log::{LogOptions, LogStore};
 const DIRECTORY_VARIABLE: &str = "REMUDA_SIMULATION_DIRECTORY";
 /// The number of consecutive seeds that it takes to run every scenario once with three replicas and once with five.
 const SEEDS_PER_ROUND: u64 = 2 * SCENARIOS.len() as u64;
+
+/// The share of the runs that end with the loss of all replicas, and a recovery from one of them.
+const RECOVERY_PROBABILITY: f64 = 0.25;
 
 fn number_from(variable: &str) -> Option<u64> {
     env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
@@ -39,7 +43,7 @@ impl Runner {
         let template = TempDir::new().unwrap();
         for id in 1..=5 {
             let data_dir = DataDir::open(&template.path().join(id.to_string()), Some(id)).unwrap();
-            LogStore::open(&data_dir.log(), &LogOptions { journal: 128 << 10, ..LogOptions::default() }).unwrap();
+            LogStore::open(&data_dir.log(), &LogOptions { journal: JOURNAL_BYTES, ..LogOptions::default() }).unwrap();
         }
         Runner { template }
     }
@@ -49,7 +53,7 @@ impl Runner {
     fn run(&self, seed: u64, scenario: Option<&str>) -> Result<String, String> {
         let directory = TempDir::new().unwrap();
         for id in (1..=replica_count(seed)).map(|id| id.to_string()) {
-            copy_directory(&self.template.path().join(&id), &directory.path().join(&id));
+            copy_directory(&self.template.path().join(&id), &directory.path().join(&id).join(DATA_DIR));
         }
 
         let output = Command::new(env::current_exe().unwrap())
@@ -59,7 +63,7 @@ impl Runner {
             .envs(scenario.map(|name| ("REMUDA_SCENARIO", name)))
             .output()
             .unwrap();
-        let timeline = String::from_utf8_lossy(&output.stderr).into_owned();
+        let timeline = String::from_utf8_lossy(&output.stderr).replace(directory.path().to_str().unwrap(), "");
         if output.status.success() && timeline.contains("PASSED") { Ok(timeline) } else { Err(timeline) }
     }
 }
@@ -87,8 +91,14 @@ fn simulate(seed: u64, directory: &Path) {
     system::begin(seed);
     let mut cluster = Cluster::new(directory, replicas);
     scenario(&mut cluster);
-    cluster.converge(WAIT_TIMEOUT);
-    cluster.check_lease();
+    if cluster.clients.are_running() {
+        cluster.converge(WAIT_TIMEOUT);
+        cluster.check_lease();
+        cluster.check_files();
+        if rand::random_bool(RECOVERY_PROBABILITY) {
+            cluster.end_with_recovery();
+        }
+    }
 
     eprintln!("PASSED {name} at {:?} with trace {:x}", system::now(), with_network(|network| network.trace_hash()));
     system::exit(0);
@@ -140,6 +150,38 @@ fn every_property_holds() {
 
     let failures = failures.into_inner();
     assert!(failures.is_empty(), "{} seeds failed. This is the first timeline:\n{}", failures.len(), failures[0]);
+}
+
+/// Defines a test for each of the named scenarios, which runs it with the given seeds, or with `REMUDA_SEEDS` of them.
+macro_rules! scenario_tests {
+    ($($name:ident: $seeds:expr,)*) => {$(
+        #[test]
+        fn $name() {
+            let runner = Runner::new();
+            for seed in 0..number_from("REMUDA_SEEDS").unwrap_or($seeds) {
+                runner.run(seed, Some(stringify!($name))).unwrap_or_else(|timeline| panic!("{timeline}"));
+            }
+        }
+    )*};
+}
+
+// The exhaustive scenarios need one seed. The others are about safety, and have more branches than two seeds can take.
+scenario_tests! {
+    power_failures_while_joining: 1,
+    power_failures_while_serving: 1,
+    power_failures_while_recovering: 1,
+    power_failures_while_restoring: 1,
+    damage_to_each_file: 1,
+    loss_of_each_file: 1,
+    each_contradiction: 1,
+    deposed_leader: 4,
+    reverted_follower: 4,
+    reverted_majority: 4,
+    damaged_leader: 2,
+    uncommitted_removal: 1,
+    overlapping_faults: 2,
+    changing_machines: 2,
+    power_fails_at_any_sync: 3,
 }
 
 #[test]

@@ -1,22 +1,34 @@
 //! The scenarios, each of which draws its faults, sizes and times from the seed. After a scenario, all running replicas
-//! must catch up, and the clients' lease must still be held.
+//! must catch up, and the clients' lease must still be held. Some runs then end with a recovery.
 
 mod administration;
+mod contradictions;
+mod deposed;
 mod disk_space;
+mod exhaustive;
 mod failover;
 mod links;
+mod machines;
 mod safety;
 mod storage;
 
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::FutureExt as _;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::raft::StreamAppendResult;
+use remuda_wire::raft::v1 as peer;
 
 use super::clients::registration;
 use super::cluster::{Cluster, WAIT_TIMEOUT};
+use super::network::endpoint_of;
 use super::system::now;
 use super::{HostId, ms};
+use crate::raft::net::channel::Purpose;
+use crate::raft::net::frame;
+use crate::raft::types::TypeConfig;
 
 /// A scenario's name and function.
 type Scenario = (&'static str, fn(&mut Cluster));
@@ -59,10 +71,23 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ("overlapping_faults", safety::overlapping_faults),
     ("leader_loses_unsynced_entries", safety::leader_loses_unsynced_entries),
     ("late_acknowledgements", safety::late_acknowledgements),
+    ("deposed_leader", deposed::deposed_leader),
+    ("power_fails_at_any_sync", storage::power_fails_at_any_sync),
+    ("reverted_follower", storage::reverted_follower),
+    ("changing_machines", machines::changing_machines),
 ];
 
 /// The scenarios that run only if they are named.
-pub(super) const LONG_SCENARIOS: &[Scenario] = &[("mature_log", links::mature_log)];
+pub(super) const LONG_SCENARIOS: &[Scenario] = &[
+    ("mature_log", links::mature_log),
+    ("power_failures_while_joining", exhaustive::power_failures_while_joining),
+    ("power_failures_while_serving", exhaustive::power_failures_while_serving),
+    ("power_failures_while_recovering", exhaustive::power_failures_while_recovering),
+    ("power_failures_while_restoring", exhaustive::power_failures_while_restoring),
+    ("damage_to_each_file", exhaustive::damage_to_each_file),
+    ("each_contradiction", contradictions::each_contradiction),
+    ("loss_of_each_file", exhaustive::loss_of_each_file),
+];
 
 /// The longest acceptable time without a successful write while a majority of the replicas is healthy.
 const MAX_GAP: Duration = ms(1_500);
@@ -97,6 +122,33 @@ fn start_snapshot_transfer(cluster: &mut Cluster, host: HostId) {
     cluster.run_until("a snapshot is being received", WAIT_TIMEOUT, |cluster| {
         cluster.inspect(host, |node| node.shared().receiving.try_lock().is_err())
     });
+}
+
+/// Delivers the encoded append request `body` to `host` on a new stream, as if the network had delayed it on its way from
+/// `sender`. Returns the response, or `None` if the replica has stopped instead.
+fn deliver_append(
+    cluster: &mut Cluster,
+    sender: HostId,
+    host: HostId,
+    body: Bytes,
+    fingerprint: Option<&str>,
+) -> Option<StreamAppendResult<TypeConfig>> {
+    let callee = cluster.inspect(host, |node| node.replica_id().0);
+    let caller = Some(cluster.inspect(sender, |node| node.parties().caller(callee, None)));
+    let mut request =
+        tonic::Request::new(tokio_stream::once(peer::AppendRequest { caller, body, ..Default::default() }));
+    if let Some(fingerprint) = fingerprint {
+        request.metadata_mut().insert("remuda-entry-fingerprint", fingerprint.parse().unwrap());
+    }
+
+    // No fault affects a host's connection to itself.
+    let call = cluster.spawn(host, |replica| async move {
+        let mut client = replica.node.channels().client(&endpoint_of(host), Purpose::Append).unwrap();
+        let response = client.append(request).await.ok()?.into_inner().message().await.ok()??;
+        Some(frame::take_appended(response.body).unwrap())
+    });
+    cluster.run_until("the request is handled", WAIT_TIMEOUT, |_| call.is_finished());
+    call.now_or_never().unwrap().ok().flatten()
 }
 
 /// The start of a measurement period, over which a scenario checks the number of elections and the longest write

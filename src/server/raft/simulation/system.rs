@@ -15,7 +15,8 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::runtime::Runtime;
 
-use super::{HostId, ms};
+use super::{HostId, ms, power};
+use crate::raft::state::rows::wait_for_unused_readers;
 
 /// The reading of all clocks at the start. As a wall-clock time, it is in 2027.
 const CLOCK_ORIGIN: Duration = Duration::from_secs(1_800_000_000);
@@ -147,8 +148,13 @@ extern "C" fn fdatasync(file: c_int) -> c_int {
 }
 
 fn sync_file(system_call: libc::c_long, file: c_int) -> c_int {
-    if SKIPS_SYNCS.load(Ordering::Relaxed) {
-        super::disk::record_sync(file);
+    let is_simulation = SKIPS_SYNCS.load(Ordering::Relaxed);
+    if is_running() {
+        // A database that another thread is still closing would make the files depend on timing.
+        wait_for_unused_readers();
+    }
+    // For the same reason, a simulation's power does not fail at the syncs of RocksDB's threads.
+    if power::record_sync(file, is_running() || !is_simulation) || is_simulation {
         return 0;
     }
 

@@ -83,6 +83,13 @@ pub fn wait_until_closed(limit: Duration) {
     READER_EXITED.wait_while_for(&mut READER_THREADS.lock(), |running| *running > 0, limit);
 }
 
+/// Waits until the reader threads that have no handle left have released their databases.
+#[cfg(test)]
+pub(in crate::raft) fn wait_for_unused_readers() {
+    let used = READER_QUEUES.lock().iter().filter(|queue| queue.strong_count() > 0).count();
+    READER_EXITED.wait_while(&mut READER_THREADS.lock(), |running| *running > used);
+}
+
 /// A handle to the thread that takes and reads snapshots of one open database.
 #[derive(Clone)]
 pub struct RowReader {

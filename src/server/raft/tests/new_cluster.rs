@@ -13,7 +13,7 @@ use crate::raft::new_cluster::{FirstReplica, NewClusterError, Survivor, examine,
 use crate::raft::state::archive::{self, Archive};
 use crate::raft::{Node, NodeSettings};
 
-fn first(settings: NodeSettings) -> FirstReplica {
+pub(super) fn first(settings: NodeSettings) -> FirstReplica {
     FirstReplica {
         data_dir: settings.data_dir,
         id: settings.replica_id.unwrap().0,

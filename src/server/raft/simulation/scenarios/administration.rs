@@ -10,7 +10,7 @@ use crate::raft::simulation::clients::padding;
 use crate::raft::simulation::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::raft::simulation::faults::Fault;
 use crate::raft::simulation::network::{Link, with_interface};
-use crate::raft::simulation::{HostId, disk, ms};
+use crate::raft::simulation::{disk, ms};
 
 /// Simulates a leadership transfer while the leader's disk is slow or a follower is faulty, and checks that the
 /// response matches the outcome.
@@ -55,6 +55,7 @@ pub(super) fn membership(cluster: &mut Cluster) {
     let removed = followers[0];
     let fault = Fault::random();
     cluster.clients.unreachable.insert(removed);
+    cluster.may_discard.insert(removed);
     let first_attempt = cluster.spawn(leader, |replica| async move {
         replica.node.remove_replica(ReplicaId(removed), Instant::now() + WAIT_TIMEOUT).await
     });
@@ -64,8 +65,7 @@ pub(super) fn membership(cluster: &mut Cluster) {
     first_attempt.abort();
     cluster.repair(leader, fault);
 
-    let is_removed = (0..100).any(|_| try_to_remove(cluster, removed));
-    assert!(is_removed, "the removal keeps failing");
+    cluster.remove_replica(ReplicaId(removed));
     cluster.kill(removed);
     cluster.run_until("the newcomer has taken the removed replica's place", WAIT_TIMEOUT, |cluster| {
         cluster.serving().into_iter().all(|host| {
@@ -88,6 +88,7 @@ pub(super) fn uncommitted_removal(cluster: &mut Cluster) {
     let (leader, followers) = cluster.start();
     let removed = followers[0];
     cluster.clients.unreachable.insert(removed);
+    cluster.may_discard.insert(removed);
     cluster.serving().into_iter().for_each(|host| disk::configure(host, |disk| disk.sync_delay = ms(100)));
 
     let removal = cluster.spawn(leader, |replica| async move {
@@ -121,15 +122,4 @@ pub(super) fn slow_newcomer(cluster: &mut Cluster) {
     });
     let last_log = cluster.inspect(newcomer, |node| node.status().own.last_log);
     assert!(last_log >= revision.0, "a replica votes although its log ends at {last_log}, before {revision}");
-}
-
-/// Asks the leader to remove `host`, and returns `true` if it confirms the removal.
-fn try_to_remove(cluster: &mut Cluster, host: HostId) -> bool {
-    cluster.run_for(ms(100));
-    let (leader, _) = cluster.roles();
-    let result = cluster.call(leader, |replica| async move {
-        replica.node.remove_replica(ReplicaId(host), Instant::now() + ms(3_000)).await
-    });
-    tracing::info!(leader, ?result, "REMOVE");
-    result.is_ok()
 }

@@ -10,6 +10,7 @@ use crate::raft::simulation::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::raft::simulation::damage::{STATE_TABLE, file_length};
 use crate::raft::simulation::faults::Fault;
 use crate::raft::simulation::network::{Link, with_interface};
+use crate::raft::simulation::power::Loss;
 use crate::raft::simulation::{HostId, ms};
 
 /// Checks that a leader with a damaged or lost state file stops, instead of copying the damage to a follower or a
@@ -24,6 +25,7 @@ pub(super) fn damaged_leader(cluster: &mut Cluster) {
     cluster.flip_bit(leader, &table, rand::random_range(0..file_length(&table) * 3 / 4));
     if rand::random_bool(0.2) {
         std::fs::remove_file(&table).unwrap();
+        cluster.volume(leader).sync_everything();
     }
     if rand::random_bool(0.3) {
         cluster.check_backup(leader);
@@ -35,11 +37,12 @@ pub(super) fn damaged_leader(cluster: &mut Cluster) {
     cluster.check_backup(followers[0]);
 }
 
-/// Waits until the replica on `host` stops with an error that contains `text`, and checks that a restart fails too.
+/// Waits until the replica on `host` stops with an error that contains `text`, and checks that it cannot start again.
 fn expect_to_stay_stopped(cluster: &mut Cluster, host: HostId, text: &str) {
     cluster.run_until("the replica stops", ms(10_000), |cluster| cluster.errors.contains_key(&host));
     assert!(cluster.errors[&host].contains(text), "the error lacks `{text}`: {}", cluster.errors[&host]);
 
+    cluster.cut_power(host, Loss::Everything);
     cluster.start_replica(host);
     cluster.wait_until_raft_runs(host);
     assert!(cluster.errors.get(&host).is_some_and(|error| error.contains(text)), "the replica has started again");
@@ -58,8 +61,7 @@ pub(super) fn damaged_minority(cluster: &mut Cluster) {
         cluster.kill(hosts[0]);
         cluster.revert_disk(hosts[0]);
         cluster.start_replica(hosts[0]);
-        cluster.converge(WAIT_TIMEOUT);
-        wait_until_all_vote(cluster);
+        cluster.wait_until_all_vote();
     }
 
     hosts.insert(rand::random_range(0..2), leader);
@@ -81,12 +83,6 @@ pub(super) fn damaged_minority(cluster: &mut Cluster) {
             cluster.converge(WAIT_TIMEOUT);
         }
     }
-}
-
-fn wait_until_all_vote(cluster: &mut Cluster) {
-    cluster.run_until("all replicas vote", WAIT_TIMEOUT, |cluster| {
-        cluster.serving().into_iter().all(|host| cluster.inspect(host, |node| node.votes()))
-    });
 }
 
 fn disturb_random_replica(cluster: &mut Cluster) {
@@ -126,6 +122,61 @@ pub(super) fn power_failures(cluster: &mut Cluster) {
         (1..=cluster.founders).for_each(|host| cluster.repair(host, Fault::PowerLoss));
         cluster.converge(WAIT_TIMEOUT);
     }
+}
+
+/// Lets the power fail in the middle of whatever a replica is doing, such as starting, or building or installing a
+/// snapshot. Sometimes the others lose theirs just afterward.
+pub(super) fn power_fails_at_any_sync(cluster: &mut Cluster) {
+    cluster.configure = |settings| (settings.snapshot_threshold, settings.log_keep) = (8, 1);
+    cluster.start();
+
+    for _ in 0..3 {
+        let host = rand::random_range(1..=cluster.founders);
+        if rand::random_bool(0.7) {
+            cluster.kill(host);
+            cluster.run_for(random_ms(500..1_500));
+        }
+
+        cluster.volume(host).plan_failure(Some((rand::random_range(0..60), Loss::random())));
+        cluster.start_replica(host);
+        cluster.run_until("the power fails", WAIT_TIMEOUT, |cluster| !cluster.is_running(host));
+        if rand::random_bool(0.3) {
+            (1..=cluster.founders).for_each(|host| cluster.cut_power(host, Loss::random()));
+        }
+        (1..=cluster.founders).for_each(|host| cluster.start_replica(host));
+        cluster.converge(WAIT_TIMEOUT);
+    }
+}
+
+/// Reverts a follower that the leader needs for its quorum. It must keep its data, and must not help to elect a leader
+/// that lacks the lost entries, even after a power failure has removed all replicas that know about them.
+pub(super) fn reverted_follower(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let (absent, present) = followers.split_at(followers.len() / 2);
+    let reverted = present[0];
+    absent.iter().for_each(|host| cluster.kill(*host));
+    cluster.copy_disk(reverted);
+    cluster.run_for(random_ms(300..600));
+    let identity = cluster.promises(reverted).unwrap().identity;
+
+    // The leader may or may not have noticed by then that it has no quorum.
+    cluster.kill(reverted);
+    cluster.revert_disk(reverted);
+    cluster.run_for(ms(if rand::random() { 0 } else { 1_500 }));
+    cluster.start_replica(reverted);
+    let marker = cluster.data_dir(reverted).join("replica/reverted");
+    cluster.run_until("the replica learns of its loss", ms(5_000), |_| marker.exists());
+
+    let acknowledged = cluster.clients.history.acknowledged();
+    present.iter().chain([&leader]).for_each(|host| cluster.cut_power(*host, Loss::Everything));
+    absent.iter().chain([&reverted]).for_each(|host| cluster.start_replica(*host));
+    cluster.run_for(ms(2_500));
+    assert!(cluster.node(reverted).is_none(), "a replica that has lost acknowledged entries takes part in Raft");
+    assert_eq!(cluster.clients.history.acknowledged(), acknowledged, "a write succeeded without a quorum");
+
+    present.iter().chain([&leader]).for_each(|host| cluster.start_replica(*host));
+    cluster.converge(WAIT_TIMEOUT);
+    assert_eq!(cluster.promises(reverted).unwrap().identity, identity, "the replica has discarded its data");
 }
 
 /// Reverts one disk of the bare majority that has committed some writes, so that the cluster continues without them.

@@ -1,0 +1,60 @@
+//! The operator's commands that change a simulated cluster.
+
+use std::time::Instant;
+
+use remuda_registry::ReplicaId;
+
+use super::cluster::{Cluster, WAIT_TIMEOUT};
+use super::network::endpoint_of;
+use super::{HostId, ms};
+
+/// How often a command is tried before the scenario fails.
+const MAX_ATTEMPTS: usize = 100;
+
+impl Cluster {
+    /// Adds the empty replica that runs on `host` to the cluster.
+    pub(super) fn add_replica(&mut self, host: HostId) {
+        let (leader, _) = self.roles();
+        self.call(leader, |replica| async move { replica.node.add_replicas(&[endpoint_of(host)]).await }).unwrap();
+    }
+
+    /// Removes a member, and retries until the leader confirms that.
+    pub(super) fn remove_replica(&mut self, id: ReplicaId) {
+        self.retry("the removal", |cluster, leader| {
+            let result = cluster.call(leader, |replica| async move {
+                replica.node.remove_replica(id, Instant::now() + ms(3_000)).await
+            });
+            tracing::info!(leader, ?result, "REMOVE");
+            result.is_ok()
+        });
+    }
+
+    /// Transfers leadership to the voter on `host`, and waits until it accepts commands.
+    pub(super) fn make_leader(&mut self, host: HostId) {
+        let wanted = Some(self.inspect(host, |node| node.replica_id()));
+        self.retry("the transfer", |cluster, leader| {
+            let result = cluster.call(leader, |replica| async move {
+                replica.node.transfer_leader(wanted, Instant::now() + ms(3_000)).await
+            });
+            result.is_ok() && cluster.roles().0 == host
+        });
+    }
+
+    /// Waits until all running replicas have started, and know that they are voters.
+    pub(super) fn wait_until_all_vote(&mut self) {
+        self.converge(WAIT_TIMEOUT);
+        self.run_until("all replicas vote", WAIT_TIMEOUT, |cluster| {
+            cluster.serving().into_iter().all(|host| cluster.inspect(host, |node| node.votes()))
+        });
+    }
+
+    /// Calls `attempt` with the current leader until it returns `true`.
+    fn retry(&mut self, what: &str, attempt: impl Fn(&mut Cluster, HostId) -> bool) {
+        let has_succeeded = (0..MAX_ATTEMPTS).any(|_| {
+            self.run_for(ms(100));
+            let (leader, _) = self.roles();
+            attempt(self, leader)
+        });
+        assert!(has_succeeded, "{what} keeps failing");
+    }
+}
