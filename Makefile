@@ -43,6 +43,7 @@ check:
 	src/server/console/check
 	cluster/monitoring/check
 	.ci/python-tests
+	.ci/raft-mutants --check
 	$(MAKE) check-docs
 
 ## List the targets
@@ -193,6 +194,10 @@ test-mutants:
 	.ci/deps mutants
 	.ci/mutants judge
 
+## Check that the tests notice a broken safety rule of the Raft layer or of backups (ONLY='NAME NAME')
+test-raft-mutants: deps
+	.ci/raft-mutants $(ONLY)
+
 ## Fuzz receipts and directory deletion (SECONDS=600 each, SEED=)
 fuzz: SECONDS ?= 600
 fuzz: SEED ?= $(shell date +%s)
@@ -331,6 +336,6 @@ speed: bench-delete
 
 .PHONY: demo test test-integration test-long test-chaos check check-docs check-api check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
   test-cleanup test-console test-runners test-roots test-release test-package test-containers test-kubernetes test-deployments \
-  test-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants bench bench-returns bench-growth bench-jobs \
+  test-mutants test-raft-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants bench bench-returns bench-growth bench-jobs \
   bench-hosts bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \
   package-test container-test deployments mutants guided hours bugs survivors figures growth jobs projects speed
