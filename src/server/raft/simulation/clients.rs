@@ -140,6 +140,7 @@ pub(super) struct Clients {
     /// The lease that is being renewed. The clients start once they have it.
     lease: Option<Renewal>,
     calls: usize,
+    numbered_writes: usize,
     next_call_at: Duration,
 }
 
@@ -196,7 +197,7 @@ impl Cluster {
         hosts.retain(|host| !self.clients.unreachable.contains(host));
         if let Some(lease) = self.clients.lease.clone().filter(|_| !hosts.is_empty()) {
             let host = hosts[self.clients.calls % hosts.len()];
-            self.write(host, numbered_write(self.clients.calls));
+            self.write_numbered(host);
             self.renew_if_due(host, lease);
             if self.clients.calls.is_multiple_of(READ_EVERY) {
                 self.read(host);
@@ -225,6 +226,13 @@ impl Cluster {
                 history.record_response(number, earlier, &results[0]);
             }
         });
+    }
+
+    /// Proposes a command without effect that can be recognized in the log, so that its response can be checked.
+    pub(super) fn write_numbered(&mut self, host: HostId) {
+        self.clients.numbered_writes += 1;
+        let actor = self.clients.numbered_writes.to_string().into();
+        self.write(host, Command::DeletePool { pool: "absent".into(), etag: None, actor });
     }
 
     /// Starts a linearizable read on `host` in the background. Failures are ignored, but a successful read must see all
@@ -264,12 +272,7 @@ impl Cluster {
     }
 }
 
-/// Returns a command that has no effect, and that can be recognized in the log.
-fn numbered_write(number: usize) -> Command {
-    Command::DeletePool { pool: "absent".into(), etag: None, actor: number.to_string().into() }
-}
-
-/// Returns the number of a command from [`numbered_write`].
+/// Returns the number of a command from [`Cluster::write_numbered`].
 fn number_of(command: &Command) -> Option<usize> {
     let Command::DeletePool { actor, .. } = command else { return None };
     actor.parse().ok()

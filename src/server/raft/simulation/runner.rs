@@ -174,6 +174,7 @@ scenario_tests! {
     damage_to_each_file: 1,
     loss_of_each_file: 1,
     each_contradiction: 1,
+    writes_in_flight: 1,
     deposed_leader: 4,
     reverted_follower: 4,
     reverted_majority: 4,

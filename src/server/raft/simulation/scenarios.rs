@@ -85,6 +85,7 @@ pub(super) const LONG_SCENARIOS: &[Scenario] = &[
     ("power_failures_while_recovering", exhaustive::power_failures_while_recovering),
     ("power_failures_while_restoring", exhaustive::power_failures_while_restoring),
     ("damage_to_each_file", exhaustive::damage_to_each_file),
+    ("writes_in_flight", safety::writes_in_flight),
     ("each_contradiction", contradictions::each_contradiction),
     ("loss_of_each_file", exhaustive::loss_of_each_file),
 ];

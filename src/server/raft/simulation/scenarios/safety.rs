@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::random_ms;
 use crate::raft::simulation::clients::padding;
-use crate::raft::simulation::cluster::Cluster;
+use crate::raft::simulation::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::raft::simulation::faults::Fault;
 use crate::raft::simulation::ms;
 use crate::raft::simulation::network::with_interface;
@@ -42,6 +42,24 @@ pub(super) fn leader_loses_unsynced_entries(cluster: &mut Cluster) {
     cluster.run_for(random_ms(0..300));
     cluster.repair(leader, Fault::PowerLoss);
     cluster.run_for(ms(1_000));
+}
+
+/// Makes the leader fail in each way that ends its calls, while writes are at every stage of their commit. None of them
+/// may be applied after its client was told that it had no effect.
+pub(super) fn writes_in_flight(cluster: &mut Cluster) {
+    cluster.start();
+    for fault in [Fault::Crash, Fault::PowerLoss, Fault::Pause, Fault::Isolated] {
+        let (leader, _) = cluster.roles();
+        for _ in 0..12 {
+            cluster.serving().into_iter().for_each(|host| cluster.write_numbered(host));
+            cluster.run_for(ms(2));
+        }
+
+        cluster.inject(leader, fault);
+        cluster.run_for(ms(1_500));
+        cluster.repair(leader, fault);
+        cluster.converge(WAIT_TIMEOUT);
+    }
 }
 
 /// Checks that a deposed leader does not serve a stale read when it receives delayed acknowledgements from the time
