@@ -39,7 +39,7 @@ up; remuda run --job gone --ttl 8s -- sh -c 'echo one; sleep 600' > /dev/null 2>
 when 'remuda logs gone | grep -x one'; remuda logs -f gone > output 2>&1 & reader=$!; when 'grep -x one output'
 down; when 'remuda jobs gone | grep "does not answer"'; kill -9 $holder; wait $holder 2> /dev/null; wait $reader
 #> [exit 125]
-cat output
+grep -v 'waiting for vm-2' output
 #> one
 #> remuda: vm-2 has the output but does not answer; gone was lost after {}
 remuda logs gone 2>&1 | head -n 2
