@@ -158,11 +158,9 @@ impl Project {
         Err(Failure::other(format!("cannot send {}: it has been moved or deleted", shown(&directory))))
     }
 
-    /// Lists the files to upload.
-    pub(crate) fn list_files(&self) -> Result<Listing, Failure> {
-        self.require_directory()?;
-
-        let git::WorkTreeFiles { mut paths, repositories } =
+    /// Lists the paths of the files to upload, and returns them with the rules and patterns that exclude the others.
+    fn list_paths(&self) -> Result<(git::WorkTreeFiles, Rules, ProjectDone), Failure> {
+        let git::WorkTreeFiles { mut paths, repositories, empty_submodules } =
             if self.has_git { git::list_files(&self.top)? } else { git::WorkTreeFiles::default() };
         let mut ignored = ProjectDone { git: self.entries.is_none(), ..ProjectDone::default() };
         if self.has_git {
@@ -188,6 +186,17 @@ impl Project {
         paths.extend((!self.work_dir.is_empty()).then(|| self.work_dir.clone().into_bytes()));
         paths.sort_unstable();
         paths.dedup();
+        Ok((git::WorkTreeFiles { paths, repositories, empty_submodules }, rules, ignored))
+    }
+
+    /// Lists the files to upload.
+    pub(crate) fn list_files(&self) -> Result<Listing, Failure> {
+        self.require_directory()?;
+        let (git::WorkTreeFiles { paths, repositories, empty_submodules }, rules, ignored) = self.list_paths()?;
+        for submodule in empty_submodules {
+            let name = shown(as_path(&submodule));
+            print_note(format_args!("remuda: submodule {name} is not checked out, so it will be empty on the worker"));
+        }
 
         if paths.len() > FILES_MAX {
             return Err(self.too_many_files_error());
@@ -357,6 +366,14 @@ pub(crate) fn resolve_fetch_path(directory: &str, fetch_path: &Path) -> Result<P
     Ok(path)
 }
 
+/// Lists the files that would be sent from the directory `top` now. The list is empty if no project was ever sent from
+/// there, or if it cannot be read.
+pub(crate) fn list_sent_project(top: &Path) -> Vec<Vec<u8>> {
+    let was_sent = index_file(top).is_some_and(|index| index.exists());
+    let listed = was_sent.then(|| Project::find(top)?.list_paths()).and_then(Result::ok);
+    listed.map(|(files, ..)| files.paths).unwrap_or_default()
+}
+
 /// Returns a hash that uniquely identifies a directory of this user on this machine.
 fn directory_id(top: &Path) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new();
@@ -385,7 +402,7 @@ fn cache_directory() -> Option<PathBuf> {
 }
 
 /// Returns the file that lists what was last sent from `directory`, or `None` if there is nowhere to store it.
-pub(crate) fn index_file(directory: &Path) -> Option<PathBuf> {
+fn index_file(directory: &Path) -> Option<PathBuf> {
     Some(cache_directory()?.join(&directory_id(directory).to_hex()[..32]))
 }
 

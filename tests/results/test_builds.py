@@ -126,7 +126,8 @@ def run_random_job(random: Random, checkout: Checkout) -> None:
             job.run(*fetch)
         case "detach":
             job.start(*fetch)
-            checkout.edit(random)
+            if random.randrange(3):
+                checkout.edit(random)
             job.fetch()
         case "two jobs":
             job.start("app")
@@ -242,6 +243,43 @@ def share_a_chosen_key(first: Checkout, clone: Checkout) -> None:
         checkout.run(*remuda_run(1, key), *checkout.make_command("a.o")).check_returncode()
 
 
+def build_locally_while_a_file_is_generated(first: Checkout, _clone: Checkout) -> None:
+    first.write(".gitignore", "*.o\napp\ntable")
+    first.write("Makefile", (first.top / "Makefile").read_text().replace("table: table.in", "table:"))
+    first.write("table", "old")
+    first.write("table.in", "new")
+
+    name = first.run(*remuda_run(1, "--detach", "--fetch=table"), "cp", "table.in", "table").stdout.strip()
+    first.make()
+    first.run("remuda", "fetch", name).check_returncode()
+    first.make()
+    assert "new" in first.read("app"), "a product of the fetched file's old contents was not rebuilt"
+
+
+def edit_before_fetching_an_outdated_leftover(first: Checkout, _clone: Checkout) -> None:
+    Job(first).run()
+    first.write("a.c", "second")
+    first.write("b.c", "second")
+    first.make()
+
+    name = first.run(*remuda_run(1, "--detach", "--fetch=*.o"), *first.make_command("a.o")).stdout.strip()
+    first.write("a.c", "third")
+    first.run("remuda", "fetch", name).check_returncode()
+    check_local_build(first)
+
+
+def add_a_source_before_a_fetch(first: Checkout, _clone: Checkout) -> None:
+    first.write("Makefile", "all.txt: $(wildcard *.c)\n\t@cat $^ > $@")
+    first.run("make").check_returncode()
+    first.write("a.c", "edited")
+
+    name = first.run(*remuda_run(1, "--detach", "--fetch=all.txt"), "make").stdout.strip()
+    first.write("c.c", "added")
+    first.run("remuda", "fetch", name).check_returncode()
+    first.run("make").check_returncode()
+    assert "added" in first.read("all.txt"), "the fetched file hides a new source"
+
+
 Scenario = Callable[[Checkout, Checkout], None]
 SCENARIOS: list[Scenario] = [
     fetch_after_a_stashed_experiment,
@@ -253,6 +291,9 @@ SCENARIOS: list[Scenario] = [
     touch_the_makefile,
     fetch_a_regenerated_file,
     share_a_chosen_key,
+    build_locally_while_a_file_is_generated,
+    edit_before_fetching_an_outdated_leftover,
+    add_a_source_before_a_fetch,
 ]
 
 

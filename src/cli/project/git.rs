@@ -12,7 +12,6 @@ use remuda_transfer::shown;
 
 use super::as_path;
 use crate::error::Failure;
-use crate::output::streams::print_note;
 
 /// The variables that git sets to tell a hook its repository. They are removed because they would also apply to
 /// submodules.
@@ -135,6 +134,8 @@ pub(super) struct WorkTreeFiles {
     /// The paths of the git repositories that contain the files. The top-level repository has an empty path, and the
     /// path of each nested one ends in `/`.
     pub(super) repositories: Vec<Vec<u8>>,
+    /// The submodules that are not checked out.
+    pub(super) empty_submodules: Vec<Vec<u8>>,
 }
 
 /// Lists the tracked files and the untracked, unignored files under `top`, including those of submodules and nested
@@ -142,6 +143,7 @@ pub(super) struct WorkTreeFiles {
 pub(super) fn list_files(top: &Path) -> Result<WorkTreeFiles, Failure> {
     let mut found = Vec::new();
     let mut repositories = Vec::new();
+    let mut empty_submodules = Vec::new();
     let mut pending = vec![Vec::new()];
 
     while let Some(repository) = pending.pop() {
@@ -155,19 +157,14 @@ pub(super) fn list_files(top: &Path) -> Result<WorkTreeFiles, Failure> {
             } else if is_checked_out(&full_path()) {
                 pending.push([&path[..], b"/"].concat());
             } else {
-                if full_path().is_dir() {
-                    print_note(format_args!(
-                        "remuda: submodule {} is not checked out, so it will be empty on the worker",
-                        shown(as_path(&path))
-                    ));
-                }
+                empty_submodules.extend(full_path().is_dir().then(|| path.clone()));
                 found.push(path);
             }
         }
 
         repositories.push(repository);
     }
-    Ok(WorkTreeFiles { paths: found, repositories })
+    Ok(WorkTreeFiles { paths: found, repositories, empty_submodules })
 }
 
 /// One entry of `git status`: the two letters that give a file's status in the index and in the work tree, and its

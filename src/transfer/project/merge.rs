@@ -50,9 +50,11 @@ pub struct Destination {
     pub has_failed: bool,
     /// The local time at which the job's sources were read, which becomes the modification time of its results.
     pub sent_at: Option<SystemTime>,
-    /// The file that lists what was last sent from the directory.
-    pub project_index: Option<PathBuf>,
+    /// Lists the files that would be sent from the directory now.
+    pub list_project: Option<ListProject>,
 }
+
+type ListProject = fn(&Path) -> Vec<Vec<u8>>;
 
 /// The known versions of one requested path. The hashes are `None` if there is no such version.
 #[derive(Debug, Clone, Copy, Default)]
@@ -206,7 +208,9 @@ impl<'a> Merger<'a> {
                 &format!("was modified locally during the job and was kept; the job's version is in {copy}"),
             );
         } else if versions.sent.is_some_and(|sent| sent != hash) {
-            self.times.add_changed_source(&path);
+            self.times.add_changed(&path, true);
+        } else if versions.local.is_some() && versions.job_touched && self.destination.kind == DestinationKind::Source {
+            self.times.add_changed(&path, false);
         }
         self.written.push(as_path(&path).to_owned());
         self.history.files.insert(path, FileHashEntry { hash, stamp: None });

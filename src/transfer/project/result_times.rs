@@ -5,9 +5,10 @@
 //! | Was left by an earlier job, and is older than some project files on the worker | Just before those files |
 //! | Any other | That of the upload, between the job's sources and later edits |
 //!
-//! A project file that the job has changed must also be newer than what was built locally in the meantime. Such a fetch
+//! A file whose contents the fetch changes must also be newer than what was built locally in the meantime. Such a fetch
 //! gets the current time instead of that of the upload, unless that would hide an edit.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use remuda_wire::agent::v1::ProjectFile;
 
 use super::files::is_in_git_directory;
-use super::index::{FileHashIndex, SigningKey, changed_at};
+use super::index::changed_at;
 use super::merge::Destination;
 use crate::{Report, as_path, is_below};
 
@@ -29,39 +30,54 @@ pub(super) struct ResultTimes<'a> {
     destination: &'a Destination,
     /// The ranks of the files that have got the time of the upload.
     ranks: BTreeMap<PathBuf, u32>,
-    /// The project files whose contents the fetch has changed.
+    /// The local files whose contents the fetch has changed, and the project files among them.
+    changed: BTreeSet<PathBuf>,
     changed_sources: BTreeSet<PathBuf>,
+    /// The project's present files, and the time of the oldest. Most fetches need neither.
+    project: OnceCell<Vec<PathBuf>>,
+    oldest_project_time: OnceCell<Option<SystemTime>>,
 }
 
 impl<'a> ResultTimes<'a> {
     pub(super) fn new(top: &'a Path, destination: &'a Destination) -> Self {
-        Self { top, destination, ranks: BTreeMap::new(), changed_sources: BTreeSet::new() }
+        Self {
+            top,
+            destination,
+            ranks: BTreeMap::new(),
+            changed: BTreeSet::new(),
+            changed_sources: BTreeSet::new(),
+            project: OnceCell::new(),
+            oldest_project_time: OnceCell::new(),
+        }
     }
 
     /// Dates the file at `place`, which is or becomes the local version of `file` at the relative path `path`.
     pub(super) fn set(&mut self, place: &Path, path: &[u8], file: &ProjectFile) {
         let Some(sent_at) = self.destination.sent_at.filter(|_| !place.is_symlink()) else { return };
-        let newer_source = Some(&file.older_than).filter(|source| !source.is_empty() && is_below(source));
-
-        if let Some(time) = newer_source.and_then(|source| self.modified(as_path(source))) {
-            set_time(place, time.min(sent_at) - RANK_RANGE, file.rank);
-        } else {
-            set_time(place, sent_at, file.rank);
+        if file.older_than.is_empty() || !is_below(&file.older_than) {
             self.ranks.insert(as_path(path).to_owned(), file.rank);
+            return set_time(place, sent_at, file.rank);
         }
+
+        // If that project file has been edited or deleted since the upload, any other may be newer than the leftover.
+        let as_sent = self.modified(as_path(&file.older_than)).filter(|time| *time <= sent_at);
+        let time = as_sent.or_else(|| self.oldest_project_time()).unwrap_or(sent_at);
+        set_time(place, time.min(sent_at) - RANK_RANGE, file.rank);
     }
 
-    /// Records that the fetch has changed the contents of a project file.
-    pub(super) fn add_changed_source(&mut self, path: &[u8]) {
-        self.changed_sources.insert(as_path(path).to_owned());
+    /// Records that the fetch has changed the contents of a local file, which `was_sent` as part of the project or not.
+    pub(super) fn add_changed(&mut self, path: &[u8], was_sent: bool) {
+        self.changed.insert(as_path(path).to_owned());
+        self.changed_sources.extend(was_sent.then(|| as_path(path).to_owned()));
     }
 
-    /// Moves the fetched files to the present if a project file is among them, or warns if that is not safe.
+    /// Moves the fetched files to the present if one has changed. If that would hide an edit, warns about the project
+    /// files among them instead. Other files are usually final products, which nothing is built from.
     pub(super) fn finish(&self, report: &mut Report) {
         let Some(sent_at) = self.destination.sent_at else { return };
         // Use the file system's clock, which lags behind the system's, so that the next edit is not older.
         let written_at = |path: &PathBuf| fs::metadata(self.top.join(path)).ok().map(|found| changed_at(&found));
-        let Some(now) = self.changed_sources.iter().filter_map(written_at).max() else { return };
+        let Some(now) = self.changed.iter().filter_map(written_at).max() else { return };
 
         if self.has_edits_since(sent_at) {
             let message = "is dated before your later edits; touch it if you have built anything from its old contents";
@@ -72,13 +88,21 @@ impl<'a> ResultTimes<'a> {
         }
     }
 
-    /// Returns `true` if a project file other than the fetched ones was modified after `time`.
+    /// Returns `true` if a project file other than the fetched ones was created or modified after `time`.
     fn has_edits_since(&self, time: SystemTime) -> bool {
-        let Some(index) = &self.destination.project_index else { return false };
-        let index = FileHashIndex::load(index, &SigningKey::default());
+        let mut others = self.project().iter().filter(|path| !self.ranks.contains_key(*path));
+        others.any(|path| self.modified(path) > Some(time + RANK_RANGE))
+    }
 
-        let paths = index.files.keys().filter(|path| !is_in_git_directory(path)).map(|path| as_path(path));
-        paths.filter(|path| !self.ranks.contains_key(*path)).any(|path| self.modified(path) > Some(time + RANK_RANGE))
+    fn project(&self) -> &[PathBuf] {
+        self.project.get_or_init(|| {
+            let paths = self.destination.list_project.map(|list| list(self.top)).unwrap_or_default();
+            paths.iter().filter(|path| !is_in_git_directory(path)).map(|path| as_path(path).to_owned()).collect()
+        })
+    }
+
+    fn oldest_project_time(&self) -> Option<SystemTime> {
+        *self.oldest_project_time.get_or_init(|| self.project().iter().filter_map(|path| self.modified(path)).min())
     }
 
     fn modified(&self, path: &Path) -> Option<SystemTime> {

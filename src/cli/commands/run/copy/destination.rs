@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::commands::run::JOB_KEY_LABEL;
 use crate::error::Failure;
 use crate::output::streams::print_note;
-use crate::project::{Project, fetch_history_file, index_file, unique_directory_name};
+use crate::project::{Project, fetch_history_file, list_sent_project, unique_directory_name};
 use crate::state::{atomic_file, lease_file};
 
 /// How long the local files that a fetch has replaced are kept. Most are build products, which can be large.
@@ -125,7 +125,7 @@ impl ResultDirectory {
             backups: backup_directory(&self.path),
             has_failed,
             sent_at: Some(self.sent_at),
-            project_index: index_file(&self.path),
+            list_project: Some(list_sent_project),
         };
         (wanted, destination)
     }
