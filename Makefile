@@ -1,12 +1,10 @@
-# Start with `make demo` and `make test`. `make help` lists all targets.
+# Start with `make demo` and `make test`. `make help` lists the common targets.
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
 # A first build is quicker without incremental state and line numbers. Cargo keeps both when you run it yourself.
 export CARGO_INCREMENTAL ?= 0
 export CARGO_PROFILE_DEV_DEBUG ?= false
-
-##@ Start here
 
 ## Start three replicas, run jobs, fail a health check and kill the leader (VERBOSE=1 for details)
 demo: deps
@@ -46,259 +44,25 @@ check:
 	.ci/raft-mutants --check
 	$(MAKE) check-docs
 
-## List the targets
-help:
-	@awk '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^## / { text = substr($$0, 4); next } \
-	  text { sub(/:.*/, ""); printf "  %-17s %s\n", $$0, text; text = "" }' Makefile
-
-##@ Development
-
 ## Format the code and apply Clippy's suggestions
 fix:
 	cargo fmt --all
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
-
-## Check the doc comments and the list of public paths (UPDATE_GOLDENFILES=1 rewrites it)
-check-docs:
-	@# The internal libraries have `doc = false`, so their comments are only checked when they are selected explicitly. With the
-	@# variables that `cargo clippy` sets, Cargo reuses its results instead of checking every crate again.
-	RUSTC_WORKSPACE_WRAPPER="$$(rustc --print sysroot)/bin/clippy-driver" CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__ \
-	  RUSTDOC="$$PWD/.ci/api/rustdoc" RUSTDOCFLAGS="-D warnings" cargo doc --no-deps --document-private-items --lib --bin 'remuda-*'
-	python3 -B .ci/api/surface.py "$(TARGET)/doc"
-
-## Check that the released items of all crates keep their paths and signatures
-check-api:
-	.ci/deps test
-	"$${XDG_CACHE_HOME:-$$HOME/.cache}/remuda/tools/bin/python" -B -m pytest --quiet -p no:cacheprovider .ci/api
-	python3 -B .ci/api/check.py
-
-## Type-check the client-only command for macOS
-check-macos:
-	.ci/deps macos
-	.ci/macos
 
 ## Regenerate docs/reference from the code
 reference: deps
 	cargo build --workspace --bins
 	"$(TARGET)/debug/remuda" generate reference docs/reference
 
-## Write the golden log that later releases must replay; once per release
-golden:
-	REMUDA_WRITE_GOLDEN=1 cargo test --test properties golden
-
-## Install the build dependencies, and download or compile RocksDB (REMUDA_ROCKSDB=source or prebuilt)
-deps:
-	@.ci/deps
-
-## Upgrade, repair, resize, move and restore a cluster under load
-demo-operations: deps
-	.ci/releases
-	cargo build --bin remuda --bin remuda-supervisor --bin remuda-demo
-	"$(TARGET)/debug/remuda-demo" operate "$$(.ci/releases find 23df20b)"
-
-##@ Longer tests
-
-## Run in full what CI only samples: all seeds, slow cluster tests, the console, runners and dirty jobs; as root
-test-long:
-	.ci/deps integration
-	.ci/releases
-	.ci/test seeds
-	REMUDA_SEEDS=500 cargo test --test scaling
-	REMUDA_SEEDS=10 cargo test --test cli-scripts random_settings_and_faults
-	.ci/test chaos --minimum-calls
-	packaging/load "$(TARGET)/debug" 1 >/dev/null
-	REMUDA_SEEDS=500 REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/results/test
-	REMUDA_SCHEDULER_JOBS=200 REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" \
-	  src/clients/python/test tests/test_own_scheduler.py
-	for route in direct passthrough terminating forwarded proxy upgrade; do \
-	  REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/relay/test --route $$route || exit; done
-	$(MAKE) --keep-going test-clusters test-runners test-cleanup test-console
-
-## Run every cluster test, including the slow ones
-test-clusters:
-	.ci/deps integration
-	cargo build --profile test --workspace --test cluster --test cli --test cli-scripts --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --no-fail-fast --test cluster --test cli --test cli-scripts -- \
-	  --include-ignored --skip given_to_two --skip planted_host_bug
-
-## Test upgrades from every release (REMUDA_RELEASES names their executables)
-test-upgrades:
-	.ci/deps integration
-	.ci/releases
-	cargo build --profile test --workspace --test cluster --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cluster upgrade:: -- --include-ignored
-
-## Run every kind of dirty job on every kind of agent; as root (KIND=, AGENT=fresh)
-test-cleanup:
-	.ci/deps system
-	cargo build --profile test --workspace --test cleanup --bin remuda --bin remuda-supervisor
-	cargo test --workspace --test cleanup -- --ignored --nocapture
-
-## Test the console in Chromium, with failures and 10,000 workers (SECONDS=600, SHOTS=DIR)
-test-console: SECONDS ?= 600
-test-console:
-	.ci/deps integration
-	cargo build --profile test --workspace --bin remuda --bin remuda-supervisor
-	REMUDA_CONSOLE_SECONDS=$(SECONDS) REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" \
-	  tests/console/$(if $(SHOTS),shots "$$(realpath -m "$(SHOTS)")",test)
-
-## Run every CI runner test, then measure how soon a job starts
-test-runners:
-	.ci/deps integration
-	.ci/deps deployments
-	cargo build --profile test --workspace --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/runners/test -n 4 -m 'not release'
-	PYTHONPATH=cluster/testbed/python "$${XDG_CACHE_HOME:-$$HOME/.cache}/remuda/tools/bin/python" -B tests/runners/latency.py "$(TARGET)/debug/remuda"
-
-## Run Docker, Podman and PostgreSQL in fresh roots, then compare with Podman; as root
-test-roots:
-	.ci/deps integration
-	.ci/deps roots
-	cargo build --profile test --workspace --test cli-scripts --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/debug" cargo test --workspace --test cli-scripts roots/ -- --ignored
-	cargo build --release --bin remuda --bin remuda-supervisor
-	cluster/bench/roots "$(TARGET)/release"
-	cluster/bench/images "$(TARGET)/release"
-
-## Run the release workflow on a local Gitea; as root
-test-release:
-	.ci/deps integration
-	cargo build --profile test --workspace --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/runners/test -m release --capture no
-
-## Install, upgrade and remove the package on machines that boot systemd; as root (SUITE=trixie)
-test-package: package
-	.ci/deps package-test
-	.ci/releases 0.2.0 0.3.0 0.4.0 0.5.0
-	SUITE=$(SUITE) tests/package/test "$(TARGET)/package"
-	src/clients/python/versions
-
-## Build the image, and run the Compose file and managed hosts with Podman; as root
-test-containers: package
-	.ci/deps container-test
-	packaging/test-containers "$(TARGET)/package" $(SUITE)
-
-## Follow the manual on a real Kubernetes, with faults; as root (EXECUTABLES=DIR, ONLY=PATTERN)
-test-kubernetes: package
-	.ci/deps kubernetes
-	.ci/releases 0.3.0
-	tests/kubernetes/test "$(TARGET)/package" -k '$(ONLY)'
-
-## Validate the Prometheus, Kubernetes, Compose, systemd and workflow files
-test-deployments:
-	.ci/deps deployments
-	.ci/deployments
-
-## Check that the tests notice mutations of the registry
-test-mutants:
-	.ci/deps mutants
-	.ci/mutants judge
-
-## Check that the tests notice a broken safety rule of the Raft layer or of backups (ONLY='NAME NAME')
-test-raft-mutants: deps
-	.ci/raft-mutants $(ONLY)
-
-## Fuzz receipts and directory deletion (SECONDS=600 each, SEED=)
-fuzz: SECONDS ?= 600
-fuzz: SEED ?= $(shell date +%s)
-fuzz:
-	.ci/deps system
-	REMUDA_FUZZ_SECONDS=$(SECONDS) REMUDA_FUZZ_SEED=$(SEED) cargo test --workspace --lib -- --ignored --nocapture for_long
-
-## Run the same fuzzers with coverage guidance (SECONDS=600 each)
-fuzz-guided: SECONDS ?= 600
-fuzz-guided:
-	.ci/deps system
-	SECONDS_EACH=$(SECONDS) .ci/guided
-
-##@ Chaos tests; as root
-
-## Inject faults into a real cluster for about 90 seconds (CHAOS_SEED=1)
+## Inject faults into a real cluster for about 90 seconds; as root (CHAOS_SEED=1)
 test-chaos:
 	.ci/deps system
 	.ci/test chaos
-
-## Inject faults for hours; resumes after an interruption (RUNS='member=2', BESIDE=2 at a time)
-chaos-soak: RUNS ?= member=2 upgrade=1 restore=1
-chaos-soak: BESIDE ?= 2
-chaos-soak:
-	.ci/deps system
-	.ci/releases
-	cargo build --profile soak --workspace --bin remuda-jepsen --bin remuda --bin remuda-supervisor
-	REMUDA_EARLIER="$$(.ci/releases find 23df20b)/remuda" "$(TARGET)/soak/remuda-jepsen" hours $(RUNS) \
-	  --side-by-side $(BESIDE) --store "$(TARGET)/hours/$$(sha256sum <"$(TARGET)/soak/remuda" | cut -c 1-12)"
-
-## Check that the harness catches the bugs of jepsen/bugs.toml; resumes (ONLY=NAME,NAME)
-chaos-bugs:
-	.ci/deps system
-	.ci/releases
-	.ci/mutants bugs
-	cargo build --profile test --workspace --test cluster --test cli
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/mutants/build/debug" cargo test --workspace --test cluster -- --ignored given_to_two
-	REMUDA_TEST_TARGET="$$(realpath "$(TARGET)")/mutants/build/debug" cargo test --workspace --test cli -- --ignored planted_host_bug
-	REMUDA_EARLIER="$$(.ci/releases find 23df20b)/remuda" "$(TARGET)/mutants/build/debug/remuda-jepsen" mutants \
-	  $(if $(ONLY),--only $(ONLY)) --store "$(TARGET)/bugs/$$(sha256sum <"$(TARGET)/mutants/build/debug/remuda" | cut -c 1-12)"
-
-## Show which branches of the registry's decisions a quick run executes (SEED=1)
-chaos-coverage: SEED ?= 1
-chaos-coverage:
-	.ci/deps system
-	.ci/deps coverage
-	.ci/chaos-coverage --seed $(SEED)
-
-## Run the harness against mutations that survived test-mutants (COUNT=5, SEED=1)
-chaos-mutants: SEED ?= 1
-chaos-mutants: COUNT ?= 5
-chaos-mutants:
-	.ci/deps mutants
-	cargo build --profile test --workspace --bin remuda-jepsen
-	.ci/mutants plant $(SEED) $(COUNT)
-
-##@ Benchmarks; with a release build
 
 ## Compare Remuda with etcd and PostgreSQL; resumes (BENCH=--secure, BENCH='--earlier 23df20b')
 bench: deps
 	cargo build --release --workspace --bins
 	"$(TARGET)/release/remuda-bench" $(BENCH)
-
-## Measure returns, failover and idle cost (FIGURES='--kills 30')
-bench-returns: deps
-	cargo build --release --workspace --bins
-	"$(TARGET)/release/remuda-demo" figures $(FIGURES)
-
-## Measure a million workers, 10,000 hosts and a noisy neighbor (GROWTH='--most 100000' FLEET= NEIGHBOR='--earlier bf958dff')
-bench-growth: deps
-	cargo build --release --workspace --bins
-	"$(TARGET)/release/remuda-bench" growth $(GROWTH)
-	"$(TARGET)/release/remuda-bench" fleet $(FLEET)
-	"$(TARGET)/release/remuda-bench" neighbor $(NEIGHBOR)
-
-## Measure the cost of a million finished jobs; as root
-bench-jobs: deps
-	cargo build --release --bin remuda --bin remuda-supervisor
-	cluster/bench/jobs "$(TARGET)/release"
-
-## Simulate what managed hosts cost in a working week
-bench-hosts:
-	cargo test --test scaling -- --ignored --nocapture
-
-## Compare project sync with rsync; as root
-bench-projects: deps
-	cargo build --release --bin remuda --bin remuda-supervisor
-	cluster/bench/projects "$(TARGET)/release"
-
-## Compare copies through a replica's relay with direct ones
-bench-relay:
-	.ci/deps integration
-	cargo build --release --bin remuda --bin remuda-supervisor
-	REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/release/remuda" tests/relay/test bench
-
-## Compare directory deletion with rm -rf, in memory and in the directory DISK=
-bench-delete:
-	.ci/deps system
-	REMUDA_SPEED_FOLDER="$(DISK)" cargo test --release --workspace --lib -- --ignored --nocapture --test-threads 1 against_rm
-
-##@ Packaging
 
 ## Build a Debian package and a tar archive (EXECUTABLES=DIR packs existing executables)
 package: $(if $(EXECUTABLES),,deps)
@@ -306,36 +70,17 @@ package: $(if $(EXECUTABLES),,deps)
 	$(if $(EXECUTABLES),,cargo build --release --bin remuda --bin remuda-supervisor --bin remuda-demo)
 	packaging/build "$(or $(EXECUTABLES),$(TARGET)/release)" "$(TARGET)/package"
 
-## Build profile-guided executables in target/optimized; takes half an hour
-optimized:
-	.ci/deps optimized
-	packaging/optimized "$(TARGET)"
+# Prints each target that has a `##` comment in the files that follow, under the headings that `##@` marks.
+LIST_TARGETS = awk '/^\#\#@ / { printf "\n%s\n", substr($$0, 5) } /^\#\# / { text = substr($$0, 4); next } \
+  text { sub(/:.*/, ""); printf "  %-17s %s\n", $$0, text; text = "" }'
 
-# The names that earlier releases used.
-operate: demo-operations
-clusters: test-clusters
-upgrades: test-upgrades
-dirt: test-cleanup
-console: test-console
-runners: test-runners
-roots: test-roots
-release-test: test-release
-package-test: test-package
-container-test: test-containers
-deployments: test-deployments
-mutants: test-mutants
-guided: fuzz-guided
-hours: chaos-soak
-bugs: chaos-bugs
-survivors: chaos-mutants
-figures: bench-returns
-growth: bench-growth
-jobs: bench-jobs
-projects: bench-projects
-speed: bench-delete
+help:
+	@$(LIST_TARGETS) Makefile
+	@printf '\nRun `make help-all` to see the longer tests, the other benchmarks and the rest.\n'
 
-.PHONY: demo test test-integration test-long test-chaos check check-docs check-api check-macos help fix reference golden deps demo-operations test-clusters test-upgrades \
-  test-cleanup test-console test-runners test-roots test-release test-package test-containers test-kubernetes test-deployments \
-  test-mutants test-raft-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants bench bench-returns bench-growth bench-jobs \
-  bench-hosts bench-projects bench-relay bench-delete package optimized operate clusters upgrades dirt console runners roots release-test \
-  package-test container-test deployments mutants guided hours bugs survivors figures growth jobs projects speed
+help-all:
+	@$(LIST_TARGETS) $(MAKEFILE_LIST)
+
+include .ci/targets.mk
+
+.PHONY: demo test test-integration check help help-all fix reference test-chaos bench package

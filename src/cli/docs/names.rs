@@ -109,7 +109,7 @@ fn every_variable_that_is_named_exists() {
         SOURCE_DIRS.iter().flat_map(|directory| files_with_extension(&root.join(directory), true, "rs")).collect();
     // Variables such as `REMUDA_2_WORKER` are composed at run time, so only their tests name them.
     sources.extend(files_with_extension(&root.join("tests/cli"), true, "sh"));
-    sources.push(root.join("Makefile"));
+    sources.extend([root.join("Makefile"), root.join(".ci/targets.mk")]);
     for source in sources.iter().filter(|path| !path.starts_with(root.join("src/cli/docs"))) {
         let text = std::fs::read_to_string(source).expect("a source can be read");
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//") && !line.starts_with("# "));
