@@ -261,8 +261,9 @@ state_reasons! {
             "`remuda worker list` shows the workers. Resume or uncordon them, or start agents with new workers. Delete \
              the pool if it is no longer needed."
         PoolTooSmall POOL_TOO_SMALL
-            "Jobs wait for longer than the pool's hosts.max_wait, or give up waiting, because the workers are in use."
-            "Add workers, or look for leases that last too long with `remuda worker list`."
+            "Jobs wait for longer than the pool's hosts.max_wait, or give up waiting, because too few workers are free."
+            "Add workers, or look for leases that last too long and for workers that are out of service with \
+             `remuda worker list`."
         WaitsInVain WAITS_IN_VAIN
             "Jobs can never start: no worker in service has the name or labels that they want, or they need more \
              workers at once than the pool has."

@@ -6,6 +6,7 @@ use crate::id::{PoolId, WaiterId, WorkerId};
 use crate::limits;
 use crate::model::activity::{PoolActivity, TurnedAway, UnreachableJobs};
 use crate::model::job::JobEnd;
+use crate::model::worker::StateKind;
 
 use super::entry::Entry;
 
@@ -15,13 +16,22 @@ impl Entry<'_> {
         let waiter = self.state.waiters.get(&id).expect("the caller has found the waiter");
         let Some(pool) = self.state.pool(&waiter.pool) else { return };
         let index = &self.state.index.pools[&pool.id];
-        let queue = &index.wait_queues[&(waiter.key.clone(), self.state.requested_worker_count(id))];
+        let wanted = self.state.requested_worker_count(id);
+        let queue = &index.wait_queues[&(waiter.key.clone(), wanted)];
+        let matching = self.state.matching_worker_counts(&pool.id, index, &waiter.key, queue);
+        let count = |state: StateKind| matching[state as usize];
+
+        // Logs of earlier feature levels must replay to the same state.
+        let counts_misses = self.has_feature_level(limits::MISSED_JOBS_LEVEL);
+        let has_free_workers = index.best_free.values().any(|class| queue.classes.contains(class))
+            && (!counts_misses || count(StateKind::Available) >= u64::from(wanted));
+        let is_idle = count(StateKind::Busy) + count(StateKind::Cleaning) == 0;
 
         let (name, selector) = waiter.key.clone();
         let more_workers_would_help = name.is_none()
             && !queue.classes.is_empty()
             && !pool.spec.placement.sharing.makes_way(&waiter.job_labels)
-            && !index.best_free.values().any(|class| queue.classes.contains(class));
+            && !has_free_workers;
         if index.non_retired_count() > 0 && !more_workers_would_help {
             return;
         }
@@ -33,6 +43,9 @@ impl Entry<'_> {
             let (jobs, first) = activity.recently_turned_away(now).map_or((0, queued_at), |it| (it.jobs, it.first));
             activity.turned_away =
                 Some(TurnedAway { jobs: jobs + 1, first: first.min(queued_at), last: now, selector });
+            if counts_misses {
+                activity.extensions.edit(|extensions| extensions.turned_away_while_idle = is_idle.then_some(now));
+            }
         });
     }
 

@@ -22,7 +22,7 @@ const MISS_REPORTED_FOR: Millis = Millis::mins(15);
 /// A pool's record of past jobs and workers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PoolActivity {
-    /// The latest series of jobs whose wait expired while no matching worker was free.
+    /// The latest series of jobs whose wait expired while too few matching workers were free.
     pub(crate) turned_away: Option<TurnedAway>,
     /// The reason and time of the most recent retirement that left the pool without workers. Only feature level 7
     /// writes it, and nothing depends on it.
@@ -42,6 +42,8 @@ extension_fields! {
         1 => outside_processes: Option<OutsideProcesses>,
         /// The latest series of jobs whose worker's agent did not respond.
         2 => unreachable: Option<UnreachableJobs>,
+        /// The time at which the last job gave up waiting, if none of the workers that it could have had was in use.
+        3 => turned_away_while_idle: Option<LogTime>,
     }
 }
 

@@ -213,7 +213,9 @@ impl Assessment<'_> {
             return Some(self.need(NeedKind::PoolTooSmall, Detail::Nothing, queue.eligible, queue.oldest_eligible));
         }
         let series = self.activity.recently_turned_away(self.now)?;
-        let detail = Detail::Text(describe_turned_away(series).into());
+        let was_idle = self.activity.extensions.turned_away_while_idle.is_some();
+        let cause = if was_idle { "; no worker was in use, but too few were in service" } else { "" };
+        let detail = Detail::Text((describe_turned_away(series) + cause).into());
         Some(self.need(NeedKind::PoolTooSmall, detail, series.jobs, Some(series.first)))
     }
 

@@ -209,3 +209,26 @@ fn cordoned_worker_is_reported_after_a_day() {
     assert_eq!(&*needs(&group)[1].subject, "a");
     assert!(matches!(&needs(&group)[1].detail, Detail::Text(text) if text.starts_with("host ")));
 }
+
+#[test]
+fn job_that_wants_more_workers_than_are_free_is_missed() {
+    let mut group = Group::upgraded(PoolSpec::default(), 2);
+    group.acquire("j1");
+    let Command::AcquireWorker(acquire) = acquire("pair", Millis::secs(1)) else { unreachable!() };
+    group.ok(Command::AcquireWorkers { acquire, count: 2 });
+    group.wait(Millis::secs(20));
+
+    assert_eq!((status(&group), counted(&group)), (PoolStatus::Degraded, vec![(NeedKind::PoolTooSmall, 1)]));
+    assert_eq!(needs(&group)[0].detail, Detail::Text("1 job gave up waiting".into()));
+}
+
+#[test]
+fn miss_in_an_idle_pool_is_not_blamed_on_other_jobs() {
+    let mut group = Group::upgraded(PoolSpec::default(), 2);
+    let Command::AcquireWorker(acquire) = acquire("triple", Millis::secs(1)) else { unreachable!() };
+    group.ok(Command::AcquireWorkers { acquire, count: 3 });
+    group.wait(Millis::secs(20));
+
+    let expected = "1 job gave up waiting; no worker was in use, but too few were in service";
+    assert_eq!(needs(&group)[0].detail, Detail::Text(expected.into()));
+}
