@@ -93,7 +93,8 @@ pub(super) async fn fetch_status(client: &Client) -> Result<GetClusterStatusResp
     let mut response = client.request_with(CallOptions::default(), GetClusterStatusRequest {}).await?;
 
     for _ in 0..MAX_STATUS_RETRIES {
-        if has_leader_view(&response.answer) || shows_election(&response.answer) {
+        let status = &response.answer;
+        if (has_leader_view(status) && has_working_leader(status)) || shows_election(status) {
             break;
         }
 
@@ -112,6 +113,11 @@ pub(super) async fn fetch_status(client: &Client) -> Result<GetClusterStatusResp
 /// Returns `true` if the replica knows of no leader although it reaches all members, so that none would know more.
 fn shows_election(status: &GetClusterStatusResponse) -> bool {
     status.leader_id == 0 && status.replicas.iter().all(|replica| replica.role != "UNREACHABLE")
+}
+
+/// Returns `false` for the view of a former leader that has been cut off, and has not yet heard of its successor.
+fn has_working_leader(status: &GetClusterStatusResponse) -> bool {
+    !status.checks.iter().any(|check| check.name == reasons::NO_LEADER.name && check.result() == Failed)
 }
 
 /// Returns `true` if the status comes from the leader, or includes the checks that only the leader can run.

@@ -99,8 +99,9 @@ impl HealthMonitor {
         let mut ticks = ticks::aligned_interval(limits::POLL_INTERVAL);
         for round in 0_u64.. {
             ticks.tick().await;
+            // A leader that is cut off may have been replaced, and must not report on a cluster that it cannot see.
             let leads = self.node.leadership().borrow().leads;
-            let checks = if leads {
+            let checks = if leads && self.has_contact() {
                 let members = self.poll_members().await;
                 cluster::checks(&self.facts(&members))
             } else {
