@@ -99,7 +99,8 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     }
     if current.is_none() && is_for_existing_cluster {
         notes.push(format!(
-            "this replica takes no backups. If it replaces one, repeat `backup.dir` and your other edits in {}",
+            "this replica takes no backups. If it replaces one, repeat `backup.dir` and your other edits in {}, and \
+             update your load balancer and monitoring",
             settings_path.display()
         ));
     }
