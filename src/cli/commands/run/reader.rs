@@ -28,6 +28,8 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time within which the cluster notices that an agent is down. If this process has never reached the agent by
 /// then, but the cluster still sees it as connected, the network between this machine and the agent is at fault.
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(10);
+/// A lookup that takes this long has had to wait for the cluster.
+const SLOW_LOOKUP: Duration = Duration::from_secs(2);
 /// How long the local command that has just been granted a lease may take to store it.
 const LEASE_FILE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -127,6 +129,7 @@ impl JobReader {
     pub(super) async fn confirm_stored(&mut self, id: &str) {
         // The user has the output, and should not wait for a host that falls silent now.
         self.client = self.client.with_host_timeout(RESTART_TIMEOUT);
+        self.follows = false;
         if let Err(failure) = self.call(async |logs| logs.confirm_stored(id).await).await
             && failure.reason() != Some(reasons::OUTPUT_NOT_KEPT.name)
         {
@@ -150,6 +153,7 @@ impl JobReader {
         let mut line = StatusLine::default();
         let mut since = None;
         let mut disconnected_at = None;
+        let mut cluster_silent_at = None;
         let mut is_renewed = false;
         let mut has_warned = false;
 
@@ -176,7 +180,16 @@ impl JobReader {
             let since = *since.get_or_insert_with(Instant::now);
             let is_rejected =
                 |error: &Error| error.is(reasons::TOKEN_UNKNOWN.name) || error.is(reasons::TOKEN_EXPIRED.name);
-            let job = match self.fetch_job().await {
+            let asked_at = Instant::now();
+            let fetched = self.fetch_job().await;
+            // The host may be reachable only through the cluster, so a follower does not count the cluster's outages.
+            let was_cluster_silent =
+                fetched.as_ref().is_err_and(Error::is_transient) || asked_at.elapsed() > SLOW_LOOKUP;
+            if was_cluster_silent && self.follows && self.has_responded {
+                cluster_silent_at = Some(Instant::now());
+            }
+
+            let job = match fetched {
                 // No replica relays for a rejected token. The delay leaves time to replace the token's file.
                 Err(error) if is_rejected(&error) && since.elapsed() > RESTART_TIMEOUT => {
                     return Err(error.into());
@@ -198,7 +211,7 @@ impl JobReader {
             let has_no_route = !self.has_responded && connected_for > FAILURE_DETECTION_DELAY;
 
             let limit = self.silence_limit(ended.map(Job::state));
-            if has_no_route || limit.is_some_and(|limit| since.elapsed() > limit) {
+            if has_no_route || limit.is_some_and(|limit| cluster_silent_at.unwrap_or(since).elapsed() > limit) {
                 self.is_lost = ended.is_some_and(|job| job.state() == State::Lost);
                 let how = ended.map(|job| format!("; {}", jobs::describe_job_ending(job))).unwrap_or_default();
                 if !self.is_lost && cause.fact("agent_address").is_some() {
