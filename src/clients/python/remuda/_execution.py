@@ -90,7 +90,7 @@ class Execution:
             if await self._wait_for_start(work):
                 is_reachable = await self.deliver_signal(SIGTERM, work)
             await asyncio.wait({work}, timeout=TERMINATE_GRACE_PERIOD)
-            if work.done() and not work.exception() and _only_its_output_was_late(work.result(), running_for):
+            if work.done() and not work.exception() and _exited_within(work.result(), running_for):
                 return work.result()
             if is_reachable and self._started.is_set():
                 is_killed = await self.deliver_signal(SIGKILL, work)
@@ -421,9 +421,9 @@ async def _wrong_agent_note(cluster: Cluster, worker: str, epoch: int, endpoint:
     return ""
 
 
-def _only_its_output_was_late(exit_status: execution_pb2.ExitStatus, seconds: float) -> bool:
-    """Return whether a command exited within `seconds`, and the agent then waited for a background process."""
-    return exit_status.output_left_open and exit_status.took.ToTimedelta().total_seconds() < seconds
+def _exited_within(exit_status: execution_pb2.ExitStatus, seconds: float) -> bool:
+    """Return whether a command exited within `seconds` by its agent's measurement, however late the news arrived."""
+    return exit_status.HasField("took") and exit_status.took.ToTimedelta().total_seconds() < seconds
 
 
 def _warn_of_open_output(worker: str, exit_status: execution_pb2.ExitStatus) -> None:
