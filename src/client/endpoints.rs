@@ -115,6 +115,8 @@ struct ReplicaEndpoint {
     faulty_cooldown: Option<Duration>,
     /// The time at which a response last showed that this replica is in contact with a leader.
     served_at: Option<Instant>,
+    /// The latest refusal by a proxy that had accepted this client before, and its time.
+    proxy_refusal: Option<(Instant, Error)>,
     check: Arc<ClusterCheckLock>,
     probe: Arc<ProbeLock>,
 }
@@ -184,6 +186,7 @@ impl ReplicaEndpoint {
             failed: None,
             faulty_cooldown: None,
             served_at: None,
+            proxy_refusal: None,
             check: Arc::default(),
             probe: Arc::default(),
         })

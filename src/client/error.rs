@@ -296,7 +296,12 @@ impl Error {
 
     /// Returns `true` if the client could not connect because of its TLS or proxy settings, so waiting does not help.
     pub(crate) fn is_misconfiguration(&self) -> bool {
-        self.is(reason::TLS_FAILED) || self.0.is_proxy_refusal
+        self.is(reason::TLS_FAILED) || self.is_proxy_refusal()
+    }
+
+    /// Returns `true` if the client's own proxy did not accept its credentials or the destination.
+    pub(crate) fn is_proxy_refusal(&self) -> bool {
+        self.0.is_proxy_refusal
     }
 
     /// Records the proxy's address in the metadata, and adds it to the message unless that already names the proxy.

@@ -97,6 +97,12 @@ impl Client {
                 tokio::select! {
                     biased;
                     answer = &mut answer => match answer {
+                        // The host is not to blame, and another would fare no better.
+                        Err(error) if error.is_proxy_refusal() => {
+                            drop(other);
+                            unused.return_worker().await;
+                            return Err(error);
+                        }
                         Err(error) if is_unreachable(&error) => {
                             given_up(unused.lease.worker());
                             self.warn_of_replacement(unused.lease.key());

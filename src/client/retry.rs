@@ -467,6 +467,9 @@ impl<'a> RetryState<'a> {
         self.outcome_unknown |= error.outcome() == Outcome::Unknown;
         // A proxy that has accepted this client before may only be restarting.
         let may_recover = !error.is(reason::TLS_FAILED) && endpoints.has_served_within(url, Duration::MAX);
+        if may_recover && error.is_proxy_refusal() {
+            endpoints.record_proxy_refusal(url, &error);
+        }
         self.round.misconfigured += usize::from(error.is_misconfiguration() && !may_recover);
         self.last_error = Some(error);
         if self.attempts >= self.call_options.attempts { Err(self.give_up()) } else { Ok(()) }

@@ -6,6 +6,9 @@
 //!
 //! While the cluster is down, no replica can relay a connection, so a failure says nothing about the agent. Leases do
 //! not expire during that time, and the agent's timeout starts again afterward.
+//!
+//! If the client's own proxy has begun to refuse it, neither the agent nor the cluster is at fault. The timeout keeps
+//! running, and the messages name the proxy.
 
 use std::time::{Duration, Instant};
 
@@ -23,6 +26,8 @@ const WARNING_DELAY: Duration = Duration::from_secs(3);
 const FAILURE_DETECTION_DELAY: Duration = Duration::from_secs(10);
 /// How long the cluster may be down as well before the user is told.
 const CLUSTER_WARNING_DELAY: Duration = Duration::from_secs(60);
+/// How long a proxy's refusal explains the failures that follow it. Several attempts fit into this time.
+const PROXY_REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 /// The key in an error's metadata that marks an agent as reachable for the cluster but not for this client.
 const AGENT_CONNECTED: &str = "agent_connected";
 
@@ -66,6 +71,10 @@ impl AgentOutage {
 
     /// Records that the cluster does not respond either, which may be why the agent cannot be reached.
     pub(crate) fn observe_cluster_outage(&mut self, client: &Client) {
+        if proxy_refusal(client).is_some() {
+            return;
+        }
+
         self.counted_since = Instant::now();
         self.connected_since = self.counted_since;
         self.is_agent_fine = false;
@@ -83,7 +92,10 @@ impl AgentOutage {
     /// Tells the user what the client is waiting for. Returns `None` while the agent may merely be restarting.
     pub(crate) fn silence_notice(&self, client: &Client, worker: &WorkerId) -> Option<String> {
         let limit = format_limit(self.limit(client));
-        let notice = format!("the host of {worker} is silent; keeping the lease, and waiting for up to {limit}");
+        let notice = match proxy_refusal(client) {
+            Some(refusal) => format!("{}; trying for up to {limit}", refusal.message()),
+            None => format!("the host of {worker} is silent; keeping the lease, and waiting for up to {limit}"),
+        };
         (self.counted_since.elapsed() >= FAILURE_DETECTION_DELAY).then_some(notice)
     }
 
@@ -94,13 +106,18 @@ impl AgentOutage {
             Some(timeout) => self.began.elapsed() >= timeout,
             None => self.counted_since.elapsed() >= self.limit(client),
         };
+        let refusal = proxy_refusal(client);
         if has_timed_out {
-            return Err(error.clone().with_note(&format!("gave up after {}", format_limit(self.limit(client)))));
+            let cause = refusal.map_or_else(|| error.clone(), |refusal| refusal.with_outcome(error.outcome()));
+            return Err(cause.with_note(&format!("gave up after {}", format_limit(self.limit(client)))));
         }
 
         let failed_to_connect = !error.is_from_cluster() && error.outcome() == Outcome::Absent;
         if has_responded || !failed_to_connect {
             return Ok(());
+        }
+        if let Some(refusal) = refusal.filter(|_| self.began.elapsed() >= WARNING_DELAY) {
+            return Err(refusal);
         }
         if self.is_agent_fine && error.fact(AGENT_ADDRESS).is_some() {
             return Err(error.clone().with_fact(AGENT_CONNECTED, "true"));
@@ -111,6 +128,10 @@ impl AgentOutage {
         }
         Ok(())
     }
+}
+
+fn proxy_refusal(client: &Client) -> Option<Error> {
+    client.endpoints().proxy_refusal_within(PROXY_REFUSAL_PERIOD)
 }
 
 fn format_limit(limit: Duration) -> String {
@@ -162,6 +183,18 @@ mod tests {
         advance(&mut outage, FAILURE_DETECTION_DELAY);
         outage.observe(Some(&connected));
         assert!(outage.record_failure(&client, &error, false).is_err());
+    }
+
+    #[tokio::test]
+    async fn refusing_proxy_is_named_and_does_not_stop_the_timeout() {
+        let client = Client::new(["127.0.0.1:1"]).unwrap();
+        client.endpoints().record_proxy_refusal("http://127.0.0.1:1", &Error::agent_unreachable("the proxy refused"));
+        assert_eq!(seconds_until_failure(&client, None, 400), 300);
+
+        let mut outage = AgentOutage::begin(None);
+        advance(&mut outage, WARNING_DELAY);
+        let error = outage.record_failure(&client, &Error::agent_unreachable("no route"), false).unwrap_err();
+        assert_eq!(error.message(), "the proxy refused");
     }
 
     #[tokio::test]

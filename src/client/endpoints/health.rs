@@ -43,6 +43,18 @@ impl Endpoints {
         });
     }
 
+    /// Records that the proxy no longer accepts this client's connections to `url`.
+    pub(crate) fn record_proxy_refusal(&self, url: &str, error: &Error) {
+        self.with_member(url, |member| member.proxy_refusal = Some((Instant::now(), error.clone())));
+    }
+
+    /// Returns the proxy's refusal of a connection, if one was recorded within the last `period`.
+    pub(crate) fn proxy_refusal_within(&self, period: Duration) -> Option<Error> {
+        let set = self.set.lock();
+        let mut refusals = set.members.iter().filter_map(|member| member.proxy_refusal.as_ref());
+        refusals.find(|(at, _)| at.elapsed() <= period).map(|(_, error)| error.clone())
+    }
+
     /// Records that the replica at `url` is faulty, so that calls skip it for a while. That period doubles, up to a
     /// limit, each time the replica is found faulty again.
     pub(crate) fn avoid(&self, url: &str) {

@@ -446,7 +446,9 @@ class _RetriedCall(Generic[A]):
             self._cluster.endpoints.mark_failed(endpoint)
         # A proxy that has accepted this client before may only be restarting.
         may_recover = isinstance(exc, ProxyRefused) and self._cluster.endpoints.has_served_within(endpoint, math.inf)
-        if is_misconfiguration(exc) and not may_recover:
+        if may_recover:
+            self._cluster.endpoints.record_proxy_refusal(exc.message)
+        elif is_misconfiguration(exc):
             self._misconfigured.add(endpoint)
         # Prefer to report an error from the client's own cluster, which is more useful.
         if self._last_error is None or not isinstance(exc, WrongCluster):

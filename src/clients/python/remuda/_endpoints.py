@@ -55,6 +55,7 @@ class Endpoints:
         self._fixed = fixed
         self._failed_at: dict[str, float] = {}
         self._served_at: dict[str, float] = {}
+        self._proxy_refusal: tuple[float, str] | None = None
         # The cooldowns of the replicas that calls have left as faulty, and that have served none since.
         self._faulty_cooldowns: dict[str, float] = {}
         self._leader: str | None = None
@@ -99,6 +100,17 @@ class Endpoints:
     def has_served_within(self, endpoint: str, seconds: float) -> bool:
         """Return whether the replica has shown within the last `seconds` that it is in contact with a leader."""
         return endpoint in self._served_at and time.monotonic() - self._served_at[endpoint] <= seconds
+
+    def record_proxy_refusal(self, message: str) -> None:
+        """Record that a proxy which has accepted this client before now refuses it."""
+        self._proxy_refusal = (time.monotonic(), message)
+
+    def proxy_refusal_within(self, seconds: float) -> str | None:
+        """Return the message of the proxy's refusal, if one was recorded within the last `seconds`."""
+        if self._proxy_refusal is None:
+            return None
+        refused_at, message = self._proxy_refusal
+        return message if time.monotonic() - refused_at <= seconds else None
 
     def record_served(self, endpoint: str) -> None:
         """Record that a replica has just shown that it is in contact with a leader."""

@@ -17,7 +17,7 @@ from remuda import _agent, _fork, _rpc
 from remuda._cluster import CallOptions, Cluster
 from remuda._connections import Link, agent_address, check_process
 from remuda._lease import Lease, log
-from remuda._outage import Outage
+from remuda._outage import PROXY_REFUSAL_PERIOD, Outage
 from remuda._output import Output, Source
 from remuda._signals import SIGKILL, SIGTERM
 from remuda._timeouts import wait_for
@@ -340,13 +340,15 @@ class Execution:
             del refusal
 
     def _should_retry(self, outage: Outage, exc: Error) -> bool:
+        proxy_refusal = outage.proxy_refusal = self._lease.cluster.endpoints.proxy_refusal_within(PROXY_REFUSAL_PERIOD)
         if exc.is_passing:
             _agent.describe_failure(exc, self._lease.worker, self._lease.execution_endpoint)
+            exc.message = proxy_refusal or exc.message
             if self._has_responded:
                 outage.announce(self._lease.worker)
 
         should_retry = outage.should_retry(exc, has_responded=self._has_responded)
-        if exc.is_passing and not should_retry:
+        if exc.is_passing and not should_retry and not proxy_refusal:
             self._lease.has_given_up_on_agent = True
         return should_retry
 

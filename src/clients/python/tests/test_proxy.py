@@ -13,11 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 
+import grpc
 import pytest
 from fake import Replica
 
 import remuda
-from remuda import _rpc
+from remuda import _outage, _rpc
 from remuda._cluster import CallOptions
 from remuda._proxy import Proxy
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
@@ -253,3 +254,17 @@ def test_secure_cluster_through_a_proxy(tmp_path, monkeypatch, pytester):
         without_http2.load_cert_chain(key.with_suffix(".pem"), key)
         with mock_proxy(tls=without_http2) as inspector:
             assert "HTTP/2 is not available" in failure(inspector, ca=ca)
+
+
+@pytest.mark.parametrize(("proxy_refusal", "keeps_trying"), [(None, True), ("the proxy refused", False)])
+def test_refusal_does_not_count_as_an_outage_of_the_cluster(proxy_refusal, keeps_trying, monkeypatch):
+    clock = SimpleNamespace(now=0)
+    monkeypatch.setattr(_outage, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    outage = _outage.Outage(20)
+    outage.proxy_refusal = proxy_refusal
+
+    clock.now = 21
+    outage.observe_cluster_outage()
+
+    error = remuda.Unavailable("UNREACHABLE", "no route", grpc.StatusCode.UNAVAILABLE)
+    assert outage.should_retry(error, has_responded=True) is keeps_trying
