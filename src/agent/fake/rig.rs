@@ -142,6 +142,8 @@ pub(crate) struct HostAgent {
     pub(crate) endpoint: String,
     pub(crate) shutdown: CancellationToken,
     pub(crate) orphaned: CancellationToken,
+    /// The revision that the agent's watch has reached. A call subscribes to it while it waits for its lease.
+    pub(crate) watched_revision: watch::Sender<u64>,
     task: tokio::task::JoinHandle<anyhow::Result<()>>,
 }
 
@@ -167,13 +169,14 @@ impl Rig {
         let shutdown = CancellationToken::new();
         let orphaned = CancellationToken::new();
         let endpoint = agent.sessions.host.execution_endpoint.clone();
+        let watched_revision = agent.sessions.workers.context().watched_revision.clone();
         let drain = config.drain;
         let until = shutdown.clone();
         let orphaned_token = orphaned.clone();
         let opens = self.registry.memory.lock().opens.len();
         let task = tokio::spawn(async move { agent.run_until_shutdown(&until, &orphaned_token, drain).await });
         self.registry.until("a session", |memory| memory.opens.len() > opens).await;
-        HostAgent { endpoint, shutdown, orphaned, task }
+        HostAgent { endpoint, shutdown, orphaned, watched_revision, task }
     }
 }
 

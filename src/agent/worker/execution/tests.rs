@@ -344,8 +344,7 @@ async fn request_waits_for_the_watch_to_deliver_the_lease() {
     let granted = LeaseProof { granted_revision: rig.registry.memory.lock().revision, ..proof(next).unwrap() };
     let request = ExecuteRequest { lease: Some(granted), ..shell(next, "true") };
     let waiting = tokio::spawn(async move { client.execute(request).await });
-    // Let the call arrive while the watch lags.
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    eventually("the call waits for the watch", || agent.watched_revision.receiver_count() > 0).await;
     assert!(!waiting.is_finished(), "the call must wait for the watch to catch up");
     rig.lag(false);
     assert!(!waiting.await.unwrap().unwrap().into_inner().attached);

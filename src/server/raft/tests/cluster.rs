@@ -43,6 +43,8 @@ pub(super) struct Recorder {
     pub(super) jumps: Mutex<Vec<Revision>>,
     /// If set, the next snapshot installation blocks until the sender is dropped.
     pub(super) held: Mutex<Option<mpsc::Receiver<()>>>,
+    /// What the replica is waiting for while it starts.
+    pub(super) progress: watch::Sender<String>,
 }
 
 impl Sink for Recorder {
@@ -192,8 +194,15 @@ impl Cluster {
     pub(super) fn starting(&mut self, id: u64) -> impl Future<Output = Result<Node, StartError>> + use<> {
         let recorder = Arc::new(Recorder::default());
         self.recorders.insert(id, Arc::clone(&recorder));
-        let hooks = Hooks { sink: Arc::clone(&recorder) as _, relay: recorder, progress: watch::Sender::default() };
+        let progress = recorder.progress.clone();
+        let hooks = Hooks { sink: Arc::clone(&recorder) as _, relay: recorder, progress };
         crate::start_node(self.settings(id), hooks)
+    }
+
+    /// Waits until a starting replica has decided to wait, for a reason that contains `reason`.
+    pub(super) async fn until_waiting(&self, id: u64, reason: &str) {
+        let progress = &self.recorders[&id].progress;
+        eventually(reason, || progress.borrow().contains(reason)).await;
     }
 
     /// Starts the given replicas concurrently and waits until all of them are running.

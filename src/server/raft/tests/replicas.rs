@@ -185,8 +185,7 @@ async fn replica_that_lost_its_data_does_not_rejoin_as_the_old_member() {
     cluster.kill(lost).await;
     std::fs::remove_dir_all(cluster.data_dir(lost)).unwrap();
     let start = tokio::spawn(cluster.starting(lost));
-    // Wait long enough for many elections, but not so long that the lost member is replaced.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.until_waiting(lost, "waits to join cluster").await;
     assert!(!start.is_finished(), "the replica started although it lost data that it had acknowledged");
     let leader = cluster.nodes[&cluster.leader().await].clone();
     commit(&leader, Command::Tick).await;
@@ -200,7 +199,9 @@ async fn replica_that_lost_its_data_does_not_rejoin_as_the_old_member() {
 async fn two_of_three_do_not_bootstrap() {
     let mut cluster = Cluster::new(10_000);
     let starts: Vec<_> = [1, 2].map(|id| tokio::spawn(cluster.starting(id))).into();
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    for id in [1, 2] {
+        cluster.until_waiting(id, "peer 3 does not answer").await;
+    }
     assert!(starts.iter().all(|start| !start.is_finished()), "one peer is silent");
     let third = cluster.starting(3);
     let third = tokio::time::timeout(TEST_TIMEOUT, third).await.unwrap().unwrap();
