@@ -44,7 +44,7 @@ const DATABASE_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn main() -> ExitCode {
     // This executable also serves as a job's supervisor and as a local command's watchdog, which must start without a
     // runtime, logging or argument parsing.
-    if let Some(status) = daemon::run_as_helper().or_else(commands::run::run_as_watchdog) {
+    if let Some(status) = daemon::run_as_helper().or_else(commands::acquire::run_as_watchdog) {
         return status;
     }
 
@@ -59,7 +59,7 @@ pub fn main() -> ExitCode {
     if let Err(failure) = daemon::start_logging(&cli.command) {
         let status = failure.report();
         let runs = matches!(cli.command, Command::Run(_) | Command::Exec(_) | Command::Shell(_));
-        return if runs { ExitCode::from(commands::run::EXIT_REMUDA_FAILED) } else { status };
+        return if runs { ExitCode::from(commands::remote::exit_status::EXIT_REMUDA_FAILED) } else { status };
     }
     if matches!(cli.command, Command::Server(_) | Command::Agent(_)) {
         panic_hook::abort_on_panic();
@@ -99,19 +99,19 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
     let (context, command) = args::Context::from_cli(cli);
     let done = match command {
         Command::Run(args) => return commands::run::run(&context, args).await,
-        Command::Exec(args) => return commands::run::exec(&context, args).await,
-        Command::Shell(args) => return commands::run::run_shell_command(&context, args).await,
-        Command::Cp(args) => commands::run::copy(&context, args).await,
+        Command::Exec(args) => return commands::exec::exec(&context, args).await,
+        Command::Shell(args) => return commands::shell::run_shell_command(&context, args).await,
+        Command::Cp(args) => commands::copy::copy(&context, args).await,
         Command::Acquire(args) if !args.command.is_empty() => {
-            return commands::run::acquire_and_run(&context, args).await;
+            return commands::acquire::acquire_and_run(&context, args).await;
         }
         Command::Acquire(args) => run_until_signal(commands::leases::run_acquire_command(&context, args)).await,
         Command::Renew(args) => run_until_signal(commands::leases::renew_lease(&context, args)).await,
         Command::Return(args) => run_until_signal(commands::returning::return_worker(&context, args)).await,
         Command::Jobs(args) => run_until_signal(commands::jobs::run_jobs_command(&context, args)).await,
-        Command::Logs(args) => return commands::run::run_logs_command(&context, args).await,
+        Command::Logs(args) => return commands::logs::run_logs_command(&context, args).await,
         Command::Stop(args) => run_until_signal(commands::jobs::stop_jobs(&context, args)).await,
-        Command::Fetch(args) => commands::run::fetch_results(&context, args).await,
+        Command::Fetch(args) => commands::fetch::fetch_results(&context, args).await,
         Command::Runners(command) => commands::runners::run_runners_command(&context, *command).await,
         Command::Hosts(command) => commands::hosts::run_hosts_command(&context, command).await,
         Command::Pool(command) => run_until_signal(commands::pool::run_pool_command(&context, command)).await,

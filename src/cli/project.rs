@@ -2,7 +2,7 @@
 //!
 //! These are the tracked and untracked files that git sees in the whole work tree, in their current state on disk.
 //! `.remudaignore` can exclude more files or include ignored ones. Outside a git repository, all files are uploaded.
-//! With `--git`, `repository.rs` adds a `.git` for the job. The upload itself is in `commands/run/copy/project.rs`.
+//! With `--git`, `repository.rs` adds a `.git` for the job. The upload itself is in `commands/copy/project.rs`.
 //!
 //! # Invariants
 //!

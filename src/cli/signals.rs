@@ -19,7 +19,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 
-use crate::commands::run::EXIT_REMUDA_FAILED;
+use crate::commands::remote::exit_status::EXIT_REMUDA_FAILED;
 use crate::error::{EXIT_INTERRUPTED, Failure};
 use crate::os::{is_in_foreground, is_signal_ignored};
 

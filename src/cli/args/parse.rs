@@ -9,7 +9,7 @@ use remuda_daemon::escape;
 
 use super::empty_env::{clean_flag_variables, ignore_empty_env};
 use super::{Cli, complete, help};
-use crate::commands::run;
+use crate::commands::remote::exit_status::EXIT_REMUDA_FAILED;
 use crate::error::{self, Failure};
 use crate::output::streams;
 
@@ -89,7 +89,7 @@ fn report_clap_error(error: &clap::Error) -> ExitCode {
     };
     if error.use_stderr() {
         let other = u8::try_from(error.exit_code()).unwrap_or(error::EXIT_USAGE);
-        return ExitCode::from(if forwards_exit_status(std::env::args_os()) { run::EXIT_REMUDA_FAILED } else { other });
+        return ExitCode::from(if forwards_exit_status(std::env::args_os()) { EXIT_REMUDA_FAILED } else { other });
     }
     printed.map_or_else(|error| Failure::from_stdout_error(&error).report(), |()| ExitCode::SUCCESS)
 }

@@ -11,8 +11,8 @@ use remuda_wire::{reasons, state_reasons};
 use tonic::Code;
 
 use crate::args::{AcquireArgs, Context, HeldWorkerArgs, LeaseRequestArgs, LegacyWorkerArgs, RenewArgs};
+use crate::commands::acquire::inherited_lease_file;
 use crate::commands::root::prepare_roots_or_return;
-use crate::commands::run::inherited_lease_file;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;

@@ -13,8 +13,8 @@ use remuda_wire::v1::{GetJobRequest, JobOutcome, StopJobRequest};
 use tonic::Code;
 
 use crate::args::{Context, OutcomeArg, ReturnArgs};
+use crate::commands::acquire::{inherited_lease_file, predates_enclosing_command, report_own_return};
 use crate::commands::leases::find_own_lease;
-use crate::commands::run::{inherited_lease_file, predates_enclosing_command, report_own_return};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;

@@ -9,7 +9,7 @@ use remuda_client::execution::RootOptions;
 use remuda_client::{Client, Lease, LeaseKey};
 use remuda_wire::v1;
 
-use crate::commands::run::wait_until_lost;
+use crate::commands::remote::forward::wait_until_lost;
 use crate::error::Failure;
 use crate::output::formatting::format_size;
 use crate::output::streams::print_note;

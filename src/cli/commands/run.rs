@@ -8,8 +8,8 @@
 //! ```
 //!
 //! A project is uploaded between the acquire and the command, and results are fetched before the return (see
-//! `copy/project.rs`). `forward.rs` connects the running command to this process, `worker_return.rs` returns the
-//! worker, and `conclusion.rs` decides which result to report.
+//! `copy/project.rs`). `remote/forward.rs` connects the running command to this process, `remote/worker_return.rs`
+//! returns the worker, and `conclusion.rs` decides which result to report.
 //!
 //! The first SIGINT, SIGTERM or SIGHUP is forwarded to the job. If the job has not exited after the pool's grace
 //! period, or a second signal arrives, the worker is returned with the job still running, and cleaning stops it. A
@@ -18,11 +18,9 @@
 //! Signals that do not normally terminate a program are only forwarded. When a reader closes our output, the job's
 //! output is closed too.
 //!
-//! With `--detach`, the agent takes over the lease once the command is running, and this process exits. `logs.rs` shows
-//! the output later. `exec.rs`, `shell.rs` and `copy.rs` use the same machinery for further commands under an existing
-//! lease.
+//! With `--detach`, the agent takes over the lease once the command is running, and this process exits.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +29,18 @@ use remuda_client::execution::RootOptions;
 use remuda_client::{Client, Lease, WorkerReturnError};
 
 use crate::args::{Context, LeaseRequestArgs, RunArgs};
+use crate::commands::copy::{JobFiles, Sharing, print_progress};
+use crate::commands::exec::new_execution_id;
 use crate::commands::leases;
+use crate::commands::remote::environment::parse_env_args;
+use crate::commands::remote::exit_status::{
+    exit_status_for_signal, explain_exit, into_exit_code, job_exit_code, shell_status,
+};
+use crate::commands::remote::forward::{JobCommand, JobEnd, merge_output_if_shared};
+use crate::commands::remote::lease_terms::{self, LeaseTerms};
+use crate::commands::remote::terminal::{self, pass_on_ctrl_c, start_and_forward_command};
+use crate::commands::remote::worker_return::{CleaningWaitMode, return_worker};
+use crate::commands::remote::{JOB_KEY_LABEL, program_name};
 use crate::commands::root::prepare_root;
 use crate::commands::traces::context::{JobTrace, TraceParent};
 use crate::commands::worker::user_at_host;
@@ -41,56 +50,11 @@ use crate::output::waiting;
 use crate::signals::TerminationSignals;
 use crate::state::lease_file::LeaseFileGuard;
 use conclusion::{Conclusion, conclude, job_result};
-use copy::{JobFiles, Sharing, print_progress};
-pub(crate) use copy::{copy, fetch_results, send_project};
-pub(crate) use environment::parse_env_args;
-pub(crate) use exec::exec;
-use exec::new_execution_id;
-pub(crate) use exit_status::{EXIT_REMUDA_FAILED, shell_status};
-use exit_status::{exit_status_for_signal, explain_exit, into_exit_code, job_exit_code};
-pub(crate) use forward::wait_until_lost;
-use forward::{JobCommand, JobEnd, merge_output_if_shared};
-use lease_terms::LeaseTerms;
-pub(crate) use lease_variables::{inherited_lease_file, predates_enclosing_command};
-pub(crate) use local_command::acquire_and_run;
-pub(crate) use local_processes::run_as_watchdog;
-pub(crate) use logs::run_logs_command;
-pub(crate) use own_returns::report_own_return;
-pub(crate) use shell::run_shell_command;
 use status_file::StatusReport;
-use terminal::{pass_on_ctrl_c, start_and_forward_command};
-use worker_return::{CleaningWaitMode, return_worker};
 
 mod caches;
-mod command_lease;
 mod conclusion;
-mod copy;
-mod environment;
-mod escape_filter;
-mod exec;
-mod exit_status;
-mod forward;
-mod input;
-mod lease_expiry;
-mod lease_terms;
-mod lease_variables;
-mod local_command;
-mod local_processes;
-mod local_program;
-mod logs;
-mod output_writer;
-mod own_returns;
-mod raw_terminal;
-mod reader;
-mod relayed_signals;
-mod shell;
 mod status_file;
-mod terminal;
-mod worker_return;
-
-/// The name of the label that groups related jobs so that they share caches, unless the pool configures a different
-/// label.
-const JOB_KEY_LABEL: &str = "job-key";
 
 pub(crate) async fn run(context: &Context, args: RunArgs) -> ExitCode {
     let mut report = match StatusReport::create(args.status_file.as_deref()) {
@@ -201,13 +165,9 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     }
 }
 
-fn program_name(command: &[OsString]) -> &OsStr {
-    command.first().map_or(OsStr::new(""), OsString::as_os_str)
-}
-
 /// Leases a worker whose agent responds, according to the command-line options in `wanted`. The caller must already
 /// have set the job's name in them.
-async fn acquire_worker(
+pub(super) async fn acquire_worker(
     client: &Client,
     wanted: &LeaseRequestArgs,
     files: &mut JobFiles,

@@ -19,7 +19,7 @@ use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
 use crate::args::{CiSystemCommand, CommonRunnerArgs, Context, OnStopArg, RunnersCommand, SignalArg};
-use crate::commands::run;
+use crate::commands::remote::environment::parse_env_args;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::output::streams::print_note;
@@ -49,7 +49,7 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
         print_note(format_args!("remuda: {} holds credentials, so --software does not upload it", path.display()));
     }
 
-    let env = run::parse_env_args(&args.env)?;
+    let env = parse_env_args(&args.env)?;
     let job_labels = names::parse_labels(&args.job_label)?;
 
     // Validate the options now, because the first job may not arrive until nobody is watching.
@@ -163,7 +163,7 @@ fn configure_provider(system: CiSystemCommand) -> Result<RunnerSetup, Failure> {
                 SignalArg::Term => Signal::TERM,
                 SignalArg::Usr1 => Signal::USR1,
             });
-            let env = run::parse_env_args(&args.runners.env)?;
+            let env = parse_env_args(&args.runners.env)?;
             let provider =
                 Provider::command(&CommandSettings { command: args.command, env, count: args.count, stop_signal });
             RunnerSetup { provider, args: args.runners, min_idle: 0, max: Some(args.count) }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use remuda_client::{Acquire, Client, Lease};
 use remuda_wire::{CACHE_RESETS_LEVEL, RESET_CACHES_LABEL};
 
-use super::JOB_KEY_LABEL;
-use super::lease_terms::LeaseTerms;
 use crate::commands::cluster::require_feature_level;
+use crate::commands::remote::JOB_KEY_LABEL;
+use crate::commands::remote::lease_terms::LeaseTerms;
 use crate::output::streams::print_note;
 
 /// How long a job waits to learn the cluster's feature level, which only decides whether to print a warning.

@@ -2,8 +2,8 @@
 
 use remuda_wire::v1::JobOutcome;
 
-use super::exit_status::{JobExit, job_exit_code, shell_status};
-use super::forward::JobEnd;
+use crate::commands::remote::exit_status::{JobExit, job_exit_code, shell_status};
+use crate::commands::remote::forward::JobEnd;
 use crate::error::Failure;
 
 /// The event that determines the exit status of `remuda run`.

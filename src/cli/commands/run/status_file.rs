@@ -17,8 +17,8 @@ use std::path::Path;
 use remuda_wire::agent::v1::{ExitStatus, OutOfMemory};
 use serde_json::json;
 
-use super::exit_status::{EXIT_REMUDA_FAILED, job_exit_code};
 use crate::commands::jobs::describe_timeout;
+use crate::commands::remote::exit_status::{EXIT_REMUDA_FAILED, job_exit_code};
 use crate::error::{self, Failure};
 
 /// The facts about a run that are collected for the status file.

@@ -10,7 +10,8 @@ use remuda_wire::convert::root::root_source;
 use remuda_wire::v1::PoolSpec;
 
 use super::frontend::upload_software;
-use crate::commands::{leases, run};
+use crate::commands::leases;
+use crate::commands::remote::exit_status::shell_status;
 use crate::error::Failure;
 use crate::output::{self, formatting, waiting};
 
@@ -155,7 +156,7 @@ async fn inspect_worker(
             Output::Stdout(data) | Output::Stderr(data) if script_output.len() < MAX_OUTPUT_BYTES => {
                 script_output.extend(data)
             }
-            Output::Exit(exit) if run::shell_status(&exit) != 0 => failure = Some(exit.failure),
+            Output::Exit(exit) if shell_status(&exit) != 0 => failure = Some(exit.failure),
             _ => {}
         }
     }

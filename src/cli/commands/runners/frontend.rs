@@ -9,7 +9,9 @@ use remuda_client::{Client, Lease, LeaseKey};
 use remuda_runners::{Error, Frontend, SoftwareFiles};
 use remuda_wire::agent::v1::ExitStatus;
 
-use crate::commands::run;
+use crate::commands::copy::send_project;
+use crate::commands::remote::exit_status;
+use crate::commands::remote::forward::wait_until_lost;
 use crate::error::Failure;
 use crate::project::Project;
 use crate::signals;
@@ -53,11 +55,11 @@ impl Frontend for CliFrontend {
     }
 
     async fn wait_until_lost(lease: &mut Lease) -> String {
-        run::wait_until_lost(lease).await.message()
+        wait_until_lost(lease).await.message()
     }
 
     fn shell_status(exit: &ExitStatus) -> u8 {
-        run::shell_status(exit)
+        exit_status::shell_status(exit)
     }
 }
 
@@ -65,5 +67,5 @@ impl Frontend for CliFrontend {
 pub(super) async fn upload_software(client: &Client, lease: &Lease, files: SoftwareFiles) -> Result<(), Failure> {
     let project = Project::from_entries(files.top, files.entries);
     let listed = tokio::task::spawn_blocking(move || project.list_files()).await;
-    run::send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??.source).await
+    send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??.source).await
 }

@@ -15,13 +15,15 @@ use remuda_transfer::shown;
 use remuda_wire::agent::v1::JobCommand;
 use tokio::sync::mpsc;
 
-use super::chunks::ChunkReader;
-use super::destination::{ResultDirectory, current_directory};
-use super::errors::CopyErrors;
-use super::{MAX_CHUNKS_IN_FLIGHT, PARTIAL_COPY_CLEANUP_TIMEOUT, copy_failure, join_copy_thread, spawn_copy_thread};
 use crate::args::{Context, FetchResultsArgs};
-use crate::commands::run::reader::{JobReader, left_queue_error};
-use crate::commands::run::shell_status;
+use crate::commands::copy::chunks::ChunkReader;
+use crate::commands::copy::destination::{ResultDirectory, current_directory};
+use crate::commands::copy::errors::CopyErrors;
+use crate::commands::copy::{
+    MAX_CHUNKS_IN_FLIGHT, PARTIAL_COPY_CLEANUP_TIMEOUT, copy_failure, join_copy_thread, spawn_copy_thread,
+};
+use crate::commands::remote::exit_status::shell_status;
+use crate::commands::remote::reader::{JobReader, left_queue_error};
 use crate::error::Failure;
 use crate::output;
 use crate::output::formatting;

@@ -15,7 +15,7 @@ use remuda_transfer::shown;
 use remuda_wire::v1::Job;
 use serde::{Deserialize, Serialize};
 
-use crate::commands::run::JOB_KEY_LABEL;
+use crate::commands::remote::JOB_KEY_LABEL;
 use crate::error::Failure;
 use crate::output::streams::print_note;
 use crate::project::{Project, fetch_history_file, list_sent_project, unique_directory_name};
@@ -26,8 +26,8 @@ const BACKUP_RETENTION: Duration = Duration::from_secs(14 * 24 * 3_600);
 
 /// The directory that receives a job's results.
 #[derive(Debug)]
-pub(super) struct ResultDirectory {
-    pub(super) path: PathBuf,
+pub(crate) struct ResultDirectory {
+    pub(crate) path: PathBuf,
     kind: DestinationKind,
     /// The time from which changes to local files count as made during the job.
     since: SystemTime,
@@ -45,7 +45,7 @@ struct DestinationRecord {
 
 impl ResultDirectory {
     /// Returns the directory for a command that this process started at the time `since`.
-    pub(super) fn of_command(project: Option<&Project>, since: SystemTime) -> Self {
+    pub(crate) fn of_command(project: Option<&Project>, since: SystemTime) -> Self {
         let (path, kind) = match project {
             Some(project) => (project.top.clone(), DestinationKind::Source),
             None => (current_directory(), DestinationKind::Related),
@@ -54,14 +54,14 @@ impl ResultDirectory {
     }
 
     /// Dates the results by the lease's last upload, for a command that has sent nothing itself.
-    pub(super) fn after_earlier_upload(self, key: &LeaseKey) -> Self {
+    pub(crate) fn after_earlier_upload(self, key: &LeaseKey) -> Self {
         let uploaded = upload_file(key).and_then(|file| fs::metadata(file).and_then(|found| found.modified()).ok());
         Self { sent_at: uploaded.unwrap_or(self.sent_at), ..self }
     }
 
     /// Returns the directory from which a detached job was started. If that is unknown or gone, chooses one, and prints
     /// a note unless it belongs to the job's project. `job` is only awaited in that case.
-    pub(super) async fn of_detached_job(key: &LeaseKey, job: impl Future<Output = Option<Job>>) -> Self {
+    pub(crate) async fn of_detached_job(key: &LeaseKey, job: impl Future<Output = Option<Job>>) -> Self {
         match Self::load(key) {
             Some(recorded) if recorded.path.is_dir() => recorded,
             _ => Self::at(guess_directory(key, job.await.as_ref()), key),
@@ -69,7 +69,7 @@ impl ResultDirectory {
     }
 
     /// Returns the directory `path` as the destination of a detached job's results.
-    pub(super) fn at(path: PathBuf, key: &LeaseKey) -> Self {
+    pub(crate) fn at(path: PathBuf, key: &LeaseKey) -> Self {
         // Earlier releases stored only the lease. The start of a job from another machine is unknown on this clock.
         let lease_stored = || {
             let lease = lease_file::archive_directory()?.join(format!("{}.json", key.epoch));
@@ -84,7 +84,7 @@ impl ResultDirectory {
     }
 
     /// Records this directory for a later fetch.
-    pub(super) fn save(self, key: &LeaseKey) -> Result<(), Failure> {
+    pub(crate) fn save(self, key: &LeaseKey) -> Result<(), Failure> {
         let is_project = self.kind == DestinationKind::Source;
         let record = DestinationRecord { path: self.path.into(), is_project, since: self.since };
         let text = serde_json::to_string(&record).map_err(|error| Failure::other(error.to_string()))?;
@@ -95,7 +95,7 @@ impl ResultDirectory {
     }
 
     /// Records the time of a lease's latest upload, for later commands that fetch without uploading.
-    pub(super) fn save_upload(since: SystemTime, key: &LeaseKey) {
+    pub(crate) fn save_upload(since: SystemTime, key: &LeaseKey) {
         let Some(file) = upload_file(key) else { return };
         // Without the record, results are dated by the command that fetches them.
         let _ = atomic_file::create_private_directory(folder_of(&file));
@@ -109,12 +109,12 @@ impl ResultDirectory {
     }
 
     /// Returns `true` if this is the current directory, or the root of the project that contains it.
-    pub(super) fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         self.path == current_directory() || Project::find(Path::new(".")).is_ok_and(|project| project.top == self.path)
     }
 
     /// Returns the arguments for fetching `paths` of the job with the lease `key` into this directory.
-    pub(super) fn prepare_fetch(&self, key: &LeaseKey, paths: Vec<PathBuf>, has_failed: bool) -> (Wanted, Destination) {
+    pub(crate) fn prepare_fetch(&self, key: &LeaseKey, paths: Vec<PathBuf>, has_failed: bool) -> (Wanted, Destination) {
         let is_unsafe = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
         let job = key.job.as_str().replace(is_unsafe, "-");
 
@@ -147,7 +147,7 @@ fn guess_directory(key: &LeaseKey, job: Option<&Job>) -> PathBuf {
     path
 }
 
-pub(super) fn current_directory() -> PathBuf {
+pub(crate) fn current_directory() -> PathBuf {
     std::env::current_dir().unwrap_or_else(|_| PathBuf::from("."))
 }
 

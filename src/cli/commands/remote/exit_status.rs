@@ -14,27 +14,27 @@ use crate::error::Failure;
 /// The exit status when Remuda itself fails, rather than the remote command. Like 126 (not executable) and 127 (not
 /// found), it follows the conventions of shells.
 pub(crate) const EXIT_REMUDA_FAILED: u8 = 125;
-pub(super) const EXIT_NOT_EXECUTABLE: u8 = 126;
-pub(super) const EXIT_COMMAND_NOT_FOUND: u8 = 127;
+pub(crate) const EXIT_NOT_EXECUTABLE: u8 = 126;
+pub(crate) const EXIT_COMMAND_NOT_FOUND: u8 = 127;
 
 /// Shell builtins that users may mistakenly pass as the program.
 const SHELL_BUILTINS: [&str; 10] = ["cd", "export", "source", ".", "set", "unset", "ulimit", "umask", "alias", "eval"];
 
 /// A job's exit status, and whether its output was delivered.
-pub(super) struct JobExit {
-    pub(super) status: ExitStatus,
+pub(crate) struct JobExit {
+    pub(crate) status: ExitStatus,
     /// Whether the program that reads this process's output closed it early, as `| head` does. The exit status then
     /// does not reflect the job's success.
-    pub(super) output_closed: bool,
+    pub(crate) output_closed: bool,
     /// The number of output bytes that were lost.
-    pub(super) missing: u64,
+    pub(crate) missing: u64,
 }
 
 impl JobExit {
     /// Returns the exit status for this process after the remote command has finished. If the command succeeded, fails
     /// if output was lost or if downloading its result files (`fetched`) failed. `command_kind` is what the error
     /// message calls the command.
-    pub(super) fn final_status(&self, fetched: Result<(), Failure>, command_kind: &str) -> Result<u8, Failure> {
+    pub(crate) fn final_status(&self, fetched: Result<(), Failure>, command_kind: &str) -> Result<u8, Failure> {
         explain_exit(&self.status);
         match (shell_status(&self.status), fetched) {
             (0, Err(failure)) => Err(failure),
@@ -52,7 +52,7 @@ impl JobExit {
 }
 
 /// Converts a result into the exit code: the command's status, or 125 after printing the failure.
-pub(super) fn into_exit_code(result: Result<u8, Failure>) -> ExitCode {
+pub(crate) fn into_exit_code(result: Result<u8, Failure>) -> ExitCode {
     match result {
         Ok(status) => ExitCode::from(status),
         Err(failure) => {
@@ -63,12 +63,12 @@ pub(super) fn into_exit_code(result: Result<u8, Failure>) -> ExitCode {
 }
 
 /// Prints the notes from [`exit_notes`].
-pub(super) fn explain_exit(exit: &ExitStatus) {
+pub(crate) fn explain_exit(exit: &ExitStatus) {
     exit_notes(exit).into_iter().for_each(crate::output::streams::print_note);
 }
 
 /// Returns the lines that explain why a command could not be started or was killed, or that output is missing.
-pub(super) fn exit_notes(exit: &ExitStatus) -> Vec<String> {
+pub(crate) fn exit_notes(exit: &ExitStatus) -> Vec<String> {
     let notes = [
         (!exit.failure.is_empty()).then(|| format!("remuda: the job could not be started: {}", exit.failure)),
         not_found_hint(&exit.failure).map(|hint| format!("hint: {hint}")),
@@ -130,11 +130,11 @@ pub(crate) fn shell_status(exit: &ExitStatus) -> u8 {
 }
 
 /// Returns the job's own exit code, or `None` if it never started.
-pub(super) fn job_exit_code(exit: &ExitStatus) -> Option<u8> {
+pub(crate) fn job_exit_code(exit: &ExitStatus) -> Option<u8> {
     exit.failure.is_empty().then(|| shell_status(exit))
 }
 
-pub(super) fn exit_status_for_signal(signal: i32) -> u8 {
+pub(crate) fn exit_status_for_signal(signal: i32) -> u8 {
     u8::try_from(128 + (signal & 0x7f)).unwrap_or(EXIT_REMUDA_FAILED)
 }
 

@@ -21,17 +21,19 @@ use remuda_client::{Client, Lease};
 use remuda_wire::v1::JobOutcome;
 use tokio::time::Instant;
 
-use super::exec::{
+use crate::args::{Context, LeaseRequestArgs, ShellArgs};
+use crate::commands::copy::JobFiles;
+use crate::commands::exec::{
     end_remote_command, find_and_hold_lease, new_execution_id, remove_remote_output, renew_if_stale, sync_project,
 };
-use super::exit_status::{exit_status_for_signal, explain_exit, into_exit_code, shell_status};
-use super::forward::JobEnd;
-use super::relayed_signals::RelayedSignals;
-use super::worker_return::{CleaningWaitMode, return_worker};
-use super::{JobFiles, acquire_worker, terminal};
-use crate::args::{Context, LeaseRequestArgs, ShellArgs};
 use crate::commands::leases;
+use crate::commands::remote::exit_status::{exit_status_for_signal, explain_exit, into_exit_code, shell_status};
+use crate::commands::remote::forward::JobEnd;
+use crate::commands::remote::relayed_signals::RelayedSignals;
+use crate::commands::remote::terminal;
+use crate::commands::remote::worker_return::{CleaningWaitMode, return_worker};
 use crate::commands::root::prepare_root;
+use crate::commands::run::acquire_worker;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;

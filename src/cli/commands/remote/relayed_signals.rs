@@ -10,10 +10,10 @@ use crate::error::Failure;
 use crate::os::is_signal_ignored;
 
 /// A stream of the signals to forward to the job. Their default actions stay disabled for the life of the process.
-pub(super) struct RelayedSignals(Vec<(i32, Signal)>);
+pub(crate) struct RelayedSignals(Vec<(i32, Signal)>);
 
 impl RelayedSignals {
-    pub(super) fn listen() -> Result<Self, Failure> {
+    pub(crate) fn listen() -> Result<Self, Failure> {
         Self::new().map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))
     }
 
@@ -24,7 +24,7 @@ impl RelayedSignals {
     }
 
     /// Waits for the next signal and returns its number. This method is cancel safe.
-    pub(super) async fn next(&mut self) -> i32 {
+    pub(crate) async fn next(&mut self) -> i32 {
         std::future::poll_fn(|context| {
             let mut ready = self
                 .0

@@ -27,8 +27,9 @@ use super::errors::CopyErrors;
 use super::upload::{Exchange, Upload, exchange_project};
 use super::{CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, read_remote_output, spawn_copy_thread};
 use crate::args::GitArgs;
-use crate::commands::run::lease_terms::fetch_job;
-use crate::commands::run::{JOB_KEY_LABEL, shell_status};
+use crate::commands::remote::JOB_KEY_LABEL;
+use crate::commands::remote::exit_status::shell_status;
+use crate::commands::remote::lease_terms::fetch_job;
 use crate::error::Failure;
 use crate::output::formatting::{self, format_size};
 use crate::output::streams::print_note;
@@ -52,7 +53,7 @@ mod limits {
 
 /// The file transfers of a command: the project to upload before it, and the results to download after it.
 #[derive(Debug)]
-pub(in crate::commands::run) struct JobFiles {
+pub(crate) struct JobFiles {
     project: Option<Project>,
     /// The project's file versions and files, and the time at which they were listed.
     listed: Option<(Snapshot, Listing, Instant)>,
@@ -61,14 +62,14 @@ pub(in crate::commands::run) struct JobFiles {
     results: Vec<PathBuf>,
     began: SystemTime,
     /// Whether the job starts without caches.
-    pub(in crate::commands::run) no_cache: bool,
+    pub(crate) no_cache: bool,
     /// Which jobs see the project's build products.
-    pub(in crate::commands::run) sharing: Sharing,
+    pub(crate) sharing: Sharing,
 }
 
 /// Describes which jobs see the build products of a project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands::run) enum Sharing {
+pub(crate) enum Sharing {
     /// The job key was derived from the project, so only later jobs of the same checkout see them.
     Checkout,
     /// The user chose the job key, so all of its jobs see them.
@@ -88,11 +89,7 @@ struct UploadSummary {
 impl JobFiles {
     /// Finds and lists the project and validates the `--fetch` paths, so that local errors surface before a worker is
     /// leased.
-    pub(in crate::commands::run) fn new(
-        directory: Option<&Path>,
-        git: &GitArgs,
-        fetch: &[PathBuf],
-    ) -> Result<Self, Failure> {
+    pub(crate) fn new(directory: Option<&Path>, git: &GitArgs, fetch: &[PathBuf]) -> Result<Self, Failure> {
         let began = SystemTime::now();
         let mut project = directory.map(Project::find).transpose()?;
         if git.is_wanted(directory)? {
@@ -105,22 +102,22 @@ impl JobFiles {
         Ok(Self { project, listed, uploaded: None, results, began, no_cache: false, sharing: Sharing::HeldLease })
     }
 
-    pub(in crate::commands::run) fn project(&self) -> Option<&Project> {
+    pub(crate) fn project(&self) -> Option<&Project> {
         self.project.as_ref()
     }
 
     /// Returns the directory in which the command starts, relative to the job's working directory.
-    pub(in crate::commands::run) fn work_dir(&self) -> &str {
+    pub(crate) fn work_dir(&self) -> &str {
         self.project.as_ref().map_or("", |project| &project.work_dir)
     }
 
     /// Returns the paths to download after the command.
-    pub(in crate::commands::run) fn results(&self) -> Vec<Vec<u8>> {
+    pub(crate) fn results(&self) -> Vec<Vec<u8>> {
         self.results.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect()
     }
 
     /// Records where the results of a detached job belong, if it has any.
-    pub(in crate::commands::run) fn save_destination(&self, key: &LeaseKey) {
+    pub(crate) fn save_destination(&self, key: &LeaseKey) {
         if !self.results.is_empty()
             && let Err(failure) = ResultDirectory::of_command(self.project(), self.began).save(key)
         {
@@ -129,7 +126,7 @@ impl JobFiles {
     }
 
     /// Uploads the project and returns a short summary of the transfer, or `None` if there is no project.
-    pub(in crate::commands::run) async fn send(
+    pub(crate) async fn send(
         &mut self,
         client: &Client,
         lease: &Lease,
@@ -228,7 +225,7 @@ impl JobFiles {
 
     /// Lists the cached files that a failed job reused from earlier jobs, and suggests `--no-cache`. Prints nothing if
     /// there are none or stderr is not a terminal.
-    pub(in crate::commands::run) fn print_cache_hint(&self, lease: &Lease) {
+    pub(crate) fn print_cache_hint(&self, lease: &Lease) {
         if let Some(uploaded) = self.uploaded.as_ref().filter(|uploaded| !uploaded.outcome.kept.is_empty()) {
             let kept = format_paths(&uploaded.outcome.kept, "");
             print_progress(lease, &format!("the job reused {kept} from an earlier job; --no-cache starts afresh"));
@@ -263,7 +260,7 @@ impl JobFiles {
     }
 
     /// Downloads the files requested with `--fetch`, after a command that ended with `exit`.
-    pub(in crate::commands::run) async fn fetch(
+    pub(crate) async fn fetch(
         &self,
         client: &Client,
         lease: &Lease,
@@ -296,7 +293,7 @@ impl JobFiles {
 }
 
 /// Prints a progress message prefixed with the worker's name, if stderr is a terminal.
-pub(in crate::commands::run) fn print_progress(lease: &Lease, what: &str) {
+pub(crate) fn print_progress(lease: &Lease, what: &str) {
     if terminal::stderr_is_terminal() {
         print_note(format_args!("{}: {what}", formatting::short_name(lease.worker().as_str())));
     }

@@ -21,7 +21,7 @@ use crate::error::Failure;
 use crate::signals::TerminationSignals;
 
 /// How a job ended, as observed by this process.
-pub(super) enum JobEnd {
+pub(crate) enum JobEnd {
     /// The job exited.
     Exited(JobExit),
     /// This process stopped waiting for the job after receiving the given signal. The exit status is present if the job
@@ -31,7 +31,7 @@ pub(super) enum JobEnd {
 
 impl JobEnd {
     /// Returns the job's exit status, or `None` if the job was still running.
-    pub(super) fn status(&self) -> Option<&ExitStatus> {
+    pub(crate) fn status(&self) -> Option<&ExitStatus> {
         match self {
             Self::Exited(exit) => Some(&exit.status),
             Self::Signalled(_, status) => status.as_ref(),
@@ -40,23 +40,23 @@ impl JobEnd {
 }
 
 /// A command to run on a leased worker.
-pub(super) struct JobCommand {
-    pub(super) command: Vec<OsString>,
-    pub(super) env: HashMap<String, String>,
+pub(crate) struct JobCommand {
+    pub(crate) command: Vec<OsString>,
+    pub(crate) env: HashMap<String, String>,
     /// Whether our standard input is forwarded to the command.
-    pub(super) input: bool,
+    pub(crate) input: bool,
     /// Whether the command runs in a terminal on the worker.
-    pub(super) terminal: bool,
+    pub(crate) terminal: bool,
 }
 
 /// Makes the remote command merge its stdout and stderr if this process's two streams go to the same destination, which
 /// preserves their order.
-pub(super) fn merge_output_if_shared(execution: Execution) -> Execution {
+pub(crate) fn merge_output_if_shared(execution: Execution) -> Execution {
     if output_writer::stdout_is_stderr() { execution.merging_output() } else { execution }
 }
 
 /// Starts a command and forwards its input, output and signals until it exits or we stop waiting.
-pub(super) async fn start_and_forward(
+pub(crate) async fn start_and_forward(
     execution: &Arc<Execution>,
     client: &Client,
     lease: Lease,
@@ -74,7 +74,7 @@ pub(super) async fn start_and_forward(
 /// Forwards the input, output and signals of a command that is already running.
 ///
 /// Standard input is only forwarded if `input` is set. If `signals` is `None`, the caller handles termination signals.
-pub(super) async fn forward_io(
+pub(crate) async fn forward_io(
     execution: &Arc<Execution>,
     client: &Client,
     mut lease: Lease,

@@ -20,39 +20,39 @@ mod limits {
     use std::time::Duration;
 
     /// The minimum time that a job gets to exit after a signal. The pool's `lease.stop_grace` applies if it is longer.
-    pub(super) const MIN_GRACE_PERIOD: Duration = Duration::from_secs(5);
+    pub(crate) const MIN_GRACE_PERIOD: Duration = Duration::from_secs(5);
     /// How long a job must run before the pool's maximum lease duration is fetched, so that short jobs never cause that
     /// call.
-    pub(super) const LEASE_LIMIT_FETCH_DELAY: Duration = Duration::from_secs(2);
+    pub(crate) const LEASE_LIMIT_FETCH_DELAY: Duration = Duration::from_secs(2);
     /// How long before the lease reaches its maximum duration (`lease.max`) the user is warned. For short leases, the
     /// warning comes when a tenth of the time is left instead.
-    pub(super) const EXPIRY_WARNING_LEAD_TIME: Duration = Duration::from_secs(15 * 60);
+    pub(crate) const EXPIRY_WARNING_LEAD_TIME: Duration = Duration::from_secs(15 * 60);
     /// The allowance for clock differences when deciding whether a lease ended because it reached its maximum duration.
-    pub(super) const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(2);
+    pub(crate) const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(2);
     /// How long to wait for a returned worker to be cleaned, so that the next job can reuse its caches. Cleaning takes
     /// about a tenth of this unless the pool runs custom hooks.
-    pub(super) const CACHED_WORKER_CLEANING_TIMEOUT: Duration = Duration::from_secs(1);
+    pub(crate) const CACHED_WORKER_CLEANING_TIMEOUT: Duration = Duration::from_secs(1);
     /// The timeout for one request to the cluster.
-    pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+    pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 }
 
 /// The pool settings that govern a newly granted lease, fetched on demand.
 #[derive(Debug)]
-pub(super) struct LeaseTerms {
+pub(crate) struct LeaseTerms {
     client: Client,
     pool: String,
     began: Instant,
     /// The lease of a job whose `--fetch` files are lost if it ends now.
-    pub(super) unfetched_job: Option<LeaseKey>,
+    pub(crate) unfetched_job: Option<LeaseKey>,
 }
 
 impl LeaseTerms {
-    pub(super) fn new(client: &Client, worker: &WorkerId) -> Self {
+    pub(crate) fn new(client: &Client, worker: &WorkerId) -> Self {
         Self { client: client.clone(), pool: worker.pool().to_owned(), began: Instant::now(), unfetched_job: None }
     }
 
     /// Fetches the pool's settings. Returns `None` if the cluster is unreachable or the caller may not read them.
-    pub(super) async fn fetch_pool_spec(&self) -> Option<PoolSpec> {
+    pub(crate) async fn fetch_pool_spec(&self) -> Option<PoolSpec> {
         let request = GetPoolRequest { name: self.pool.clone(), read: None };
         timeout(limits::REQUEST_TIMEOUT, self.client.request(request)).await.ok()?.ok()?.pool?.spec
     }
@@ -64,7 +64,7 @@ impl LeaseTerms {
     /// Waits briefly for a worker to be cleaned after its job, if the pool keeps caches. Otherwise a script's next job
     /// would get another worker, without the caches. `name` is the resource name of the record that tracks the
     /// cleaning.
-    pub(super) async fn wait_for_cleaning_if_cached(self, name: &str) {
+    pub(crate) async fn wait_for_cleaning_if_cached(self, name: &str) {
         let wait = async {
             if self.fetch_pool_spec().await.is_some_and(|spec| spec.cache_bytes > 0) {
                 // The outcome of cleaning does not affect this job.
@@ -75,7 +75,7 @@ impl LeaseTerms {
     }
 
     /// Sleeps for the grace period that a job gets to exit after a signal.
-    pub(super) async fn sleep_for_grace_period(self) {
+    pub(crate) async fn sleep_for_grace_period(self) {
         let began = Instant::now();
         let (lease, ()) = tokio::join!(self.fetch_lease_settings(), sleep(limits::MIN_GRACE_PERIOD));
         let grace = duration_from_proto(lease.and_then(|lease| lease.stop_grace));
@@ -89,7 +89,7 @@ impl LeaseTerms {
     }
 
     /// Runs `job`, warning shortly before `lease.max` is reached and explaining the failure if that limit ends the job.
-    pub(super) async fn run_with_expiry_warning<T>(
+    pub(crate) async fn run_with_expiry_warning<T>(
         &self,
         job: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
@@ -102,7 +102,7 @@ impl LeaseTerms {
 
     /// Adds an explanation to the error in `result` if the lease ended because it reached the pool's maximum duration
     /// (`lease.max`). This includes errors from giving the worker back, which may be the first call to notice.
-    pub(super) async fn explain_expiry<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
+    pub(crate) async fn explain_expiry<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
         let explained = async |error: Error| {
             let message = self.append_expiry_note(error.message().to_owned()).await;
             Error::local(error.reason(), error.code(), error.outcome(), message)
@@ -175,13 +175,13 @@ fn truncate_to_seconds(time: Duration) -> Duration {
 }
 
 /// Fetches the record of a lease's job. Returns `None` if the cluster does not provide it in time.
-pub(super) async fn fetch_job(client: &Client, key: &LeaseKey) -> Option<Job> {
+pub(crate) async fn fetch_job(client: &Client, key: &LeaseKey) -> Option<Job> {
     let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
     timeout(limits::REQUEST_TIMEOUT, client.request(request)).await.ok()?.ok()?.job
 }
 
 /// Returns the failure to report if the cluster says that someone stopped the job.
-pub(super) async fn failure_if_job_stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
+pub(crate) async fn failure_if_job_stopped(client: &Client, key: &LeaseKey) -> Option<Failure> {
     let job = fetch_job(client, key).await?;
     let message = remuda_daemon::escape::line(&crate::commands::jobs::describe_job_ending(&job)).into_owned();
     (job.state() == State::Stopped).then(|| Failure::JobLost { message, reason: reasons::LEASE_ENDED.name.to_owned() })

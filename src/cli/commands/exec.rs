@@ -14,12 +14,13 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::exit_status::{exit_status_for_signal, into_exit_code};
-use super::forward::{JobCommand, JobEnd, merge_output_if_shared};
-use super::terminal::{pass_on_ctrl_c, start_and_forward_command, with_terminal_if};
-use super::{JobFiles, parse_env_args, print_progress};
 use crate::args::{Context, ExecArgs, HeldWorkerArgs};
+use crate::commands::copy::{JobFiles, print_progress};
 use crate::commands::jobs::keys;
+use crate::commands::remote::environment::parse_env_args;
+use crate::commands::remote::exit_status::{exit_status_for_signal, into_exit_code};
+use crate::commands::remote::forward::{JobCommand, JobEnd, merge_output_if_shared};
+use crate::commands::remote::terminal::{pass_on_ctrl_c, start_and_forward_command, with_terminal_if};
 use crate::error::Failure;
 use crate::signals::TerminationSignals;
 use crate::state::lease_lookup::{self, LeaseLookupPurpose};
@@ -91,7 +92,7 @@ async fn run_remote_command(context: &Context, args: ExecArgs) -> Result<u8, Fai
 
 /// Sends `signal` to a command on the worker that this process will no longer wait for. `failure` is the reason for
 /// giving up, if any. If it shows that the agent is unreachable or the job is lost, waits only briefly for a response.
-pub(super) async fn end_remote_command(
+pub(crate) async fn end_remote_command(
     execution: &Execution,
     signal: i32,
     failure: Option<&Failure>,
@@ -112,7 +113,7 @@ pub(super) async fn end_remote_command(
 }
 
 /// Uploads the project's changes, if there is a project. Returns the signal that interrupted the upload, if any.
-pub(super) async fn sync_project(
+pub(crate) async fn sync_project(
     files: &mut JobFiles,
     client: &Client,
     lease: &Lease,
@@ -127,7 +128,7 @@ pub(super) async fn sync_project(
 
 /// Finds the lease that the command line refers to, and renews it in the background until the returned client is
 /// dropped. If the given name is not a worker that the user holds, obtains access to the job with that name instead.
-pub(super) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
+pub(crate) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs) -> Result<(Client, Lease), Failure> {
     let client = context.client()?;
     let file = held.file.lease_file.as_deref();
     let name = held.worker.as_deref();
@@ -143,7 +144,7 @@ pub(super) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs
 }
 
 /// Finds and holds a lease like [`find_and_hold_lease`], blocking the current thread.
-pub(super) fn find_and_hold_lease_blocking(
+pub(crate) fn find_and_hold_lease_blocking(
     context: &Context,
     held: &HeldWorkerArgs,
 ) -> Result<(Client, Lease), Failure> {
@@ -152,18 +153,18 @@ pub(super) fn find_and_hold_lease_blocking(
 
 /// Renews the lease after a command, so that an interactive user has its full TTL before the next one. Skips that if
 /// the command `began` only recently and the lease has been renewed since.
-pub(super) async fn renew_if_stale(client: &Client, lease: &Lease, began: Instant) {
+pub(crate) async fn renew_if_stale(client: &Client, lease: &Lease, began: Instant) {
     if !lease.key().secret.is_visit() && (lease.status().held_until.is_none() || began.elapsed() > MAX_RENEWAL_AGE) {
         let _ = tokio::time::timeout(CLEANUP_TIMEOUT, client.renew(lease.key(), None)).await;
     }
 }
 
 /// Generates a unique ID, starting with `kind`, for a command that is to run on a worker.
-pub(super) fn new_execution_id(kind: &str) -> String {
+pub(crate) fn new_execution_id(kind: &str) -> String {
     format!("{kind}-{}", uuid::Uuid::new_v4().simple())
 }
 
 /// Deletes a finished command's output on the worker to free the space.
-pub(super) async fn remove_remote_output(execution: &Execution) {
+pub(crate) async fn remove_remote_output(execution: &Execution) {
     let _ = tokio::time::timeout(CLEANUP_TIMEOUT, execution.remove_output()).await;
 }

@@ -14,7 +14,7 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// The reason why a job's output can no longer be written.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum OutputError {
+pub(crate) enum OutputError {
     /// The reader closed this stream, as `| head` does.
     Closed(Stream),
     /// Writing to standard output failed, for example because the disk is full.
@@ -22,13 +22,13 @@ pub(super) enum OutputError {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stream {
+pub(crate) enum Stream {
     Stdout,
     Stderr,
 }
 
 /// Returns `true` if our stdout and stderr are the same file, such as a terminal. Their relative order then matters.
-pub(super) fn stdout_is_stderr() -> bool {
+pub(crate) fn stdout_is_stderr() -> bool {
     let identity = |file| rustix::fs::fstat(file).map(|found| (found.st_dev, found.st_ino)).ok();
     let stdout = identity(rustix::stdio::stdout());
     stdout.is_some() && stdout == identity(rustix::stdio::stderr())
@@ -36,7 +36,7 @@ pub(super) fn stdout_is_stderr() -> bool {
 
 /// Starts the writer thread. Returns a sender for output and a receiver for errors, which closes once everything is
 /// written. A thread that is stuck in a write ends with the process.
-pub(super) fn start_output_writer() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
+pub(crate) fn start_output_writer() -> (mpsc::Sender<Output>, mpsc::Receiver<OutputError>) {
     let (outputs, mut chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let (send, errors) = mpsc::channel(2);
 
@@ -85,7 +85,7 @@ fn write_all(to: BorrowedFd<'_>, mut data: &[u8]) -> Result<(), Errno> {
 }
 
 /// Blocks until `file` is ready for the operations in `wanted`.
-pub(super) fn wait_until_ready(file: BorrowedFd<'_>, wanted: PollFlags) -> Result<(), Errno> {
+pub(crate) fn wait_until_ready(file: BorrowedFd<'_>, wanted: PollFlags) -> Result<(), Errno> {
     loop {
         match rustix::event::poll(&mut [PollFd::from_borrowed_fd(file, wanted)], None) {
             Ok(_) => return Ok(()),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// Returns a hint that says where this machine has `program` and how to give it to jobs, or `None` if it is not in the
 /// caller's `PATH` either.
-pub(super) fn missing_on_worker_hint(program: &str) -> Option<String> {
+pub(crate) fn missing_on_worker_hint(program: &str) -> Option<String> {
     if program.contains('/') {
         return None;
     }

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use tokio::sync::mpsc;
 
 /// A writer that sends each chunk of bytes to the network task.
-pub(super) struct ChunkWriter(pub(super) mpsc::Sender<Vec<u8>>);
+pub(crate) struct ChunkWriter(pub(crate) mpsc::Sender<Vec<u8>>);
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -19,14 +19,14 @@ impl Write for ChunkWriter {
 }
 
 /// A reader of the chunks that the network task sends. It reaches end of file when the task drops its sender.
-pub(super) struct ChunkReader {
+pub(crate) struct ChunkReader {
     from: mpsc::Receiver<Vec<u8>>,
     chunk: Vec<u8>,
     read: usize,
 }
 
 impl ChunkReader {
-    pub(super) fn new(from: mpsc::Receiver<Vec<u8>>) -> Self {
+    pub(crate) fn new(from: mpsc::Receiver<Vec<u8>>) -> Self {
         Self { from, chunk: Vec::new(), read: 0 }
     }
 }

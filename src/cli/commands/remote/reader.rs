@@ -34,22 +34,22 @@ const SLOW_LOOKUP: Duration = Duration::from_secs(2);
 const LEASE_FILE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A reader of one job's commands and output, holding the key that grants access to them.
-pub(super) struct JobReader {
+pub(crate) struct JobReader {
     client: Client,
-    pub(super) key: LeaseKey,
+    pub(crate) key: LeaseKey,
     logs: Option<Logs>,
     /// Whether the reader waits for the job to end.
     follows: bool,
     is_lost: bool,
     has_responded: bool,
     /// Whether [`Self::read_in_order`] has reached the end of the output of the job's main command.
-    pub(super) has_read_main_command: bool,
+    pub(crate) has_read_main_command: bool,
 }
 
 impl JobReader {
     /// Creates a reader for the output of the job `name`, or of the user's latest job if `name` is `None`. If `follows`
     /// is set and the job is still queued, waits for it to get a worker. Returns `None` if it never gets one.
-    pub(super) async fn find(client: Client, name: Option<&str>, follows: bool) -> Result<Option<Self>, Failure> {
+    pub(crate) async fn find(client: Client, name: Option<&str>, follows: bool) -> Result<Option<Self>, Failure> {
         let waiting = if name.is_none() { keys::latest_own_job_if_waiting(&client).await? } else { None };
         let name = name.or(waiting.as_deref());
 
@@ -87,7 +87,7 @@ impl JobReader {
     }
 
     /// Fetches the job's current record, or returns `None` if the cluster cannot provide it.
-    pub(super) async fn job(&self) -> Option<Job> {
+    pub(crate) async fn job(&self) -> Option<Job> {
         self.fetch_job().await.ok().flatten()
     }
 
@@ -97,15 +97,15 @@ impl JobReader {
     }
 
     /// Returns `true` if a call failed because the job was lost together with its host.
-    pub(super) fn is_lost(&self) -> bool {
+    pub(crate) fn is_lost(&self) -> bool {
         self.is_lost
     }
 
-    pub(super) async fn commands(&mut self) -> Result<ListCommandsResponse, Failure> {
+    pub(crate) async fn commands(&mut self) -> Result<ListCommandsResponse, Failure> {
         self.call(async |logs| logs.commands().await).await
     }
 
-    pub(super) async fn read(
+    pub(crate) async fn read(
         &mut self,
         id: &str,
         offsets: [u64; 2],
@@ -114,7 +114,7 @@ impl JobReader {
         self.call(async |logs| logs.read(id, offsets, wait).await).await
     }
 
-    pub(super) async fn read_in_order(
+    pub(crate) async fn read_in_order(
         &mut self,
         id: &str,
         offsets: [u64; 2],
@@ -126,7 +126,7 @@ impl JobReader {
     }
 
     /// Tells the agent that all output of the command `id` has been stored, so that its host need not keep it.
-    pub(super) async fn confirm_stored(&mut self, id: &str) {
+    pub(crate) async fn confirm_stored(&mut self, id: &str) {
         // The user has the output, and should not wait for a host that falls silent now.
         self.client = self.client.with_host_timeout(RESTART_TIMEOUT);
         self.follows = false;
@@ -276,7 +276,7 @@ async fn find_leased_job(client: &Client, name: &str, waits: bool) -> Result<Opt
 }
 
 /// Returns the error for a job that has left the queue without a worker.
-pub(super) fn left_queue_error(name: Option<&str>) -> Failure {
+pub(crate) fn left_queue_error(name: Option<&str>) -> Failure {
     Failure::other(format!("{} stopped waiting without getting a worker", name.unwrap_or("your job")))
 }
 

@@ -17,11 +17,11 @@ use remuda_transfer::enlarge_pipe;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::commands::run::shell_status;
+use crate::commands::remote::exit_status::shell_status;
 use crate::error::Failure;
 
 /// The shell script that runs on both sides of a copy. It is shared with the Python client.
-const COPY_SCRIPT: &str = include_str!("../../../../clients/python/remuda/copy.sh");
+const COPY_SCRIPT: &str = include_str!("../../../clients/python/remuda/copy.sh");
 
 mod limits {
     /// The maximum number of bytes sent to a worker in one call.

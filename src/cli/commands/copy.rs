@@ -30,34 +30,32 @@ use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedFiles, SentFiles};
 use tokio::sync::{mpsc, oneshot};
 
-use super::exec::{end_remote_command, find_and_hold_lease_blocking, new_execution_id, remove_remote_output};
-use super::exit_status::shell_status;
-use super::forward::wait_until_lost;
 use crate::args::{Context, CopyArgs, HeldWorkerArgs};
+use crate::commands::exec::{end_remote_command, find_and_hold_lease_blocking, new_execution_id, remove_remote_output};
+use crate::commands::remote::exit_status::shell_status;
+use crate::commands::remote::forward::wait_until_lost;
 use crate::error::Failure;
 use crate::signals::TerminationSignals;
 
-mod chunks;
-mod destination;
-mod errors;
+pub(super) mod chunks;
+pub(super) mod destination;
+pub(super) mod errors;
 mod paths;
 mod project;
-mod results;
 mod script;
 mod upload;
 
 use chunks::{ChunkReader, ChunkWriter};
 use errors::CopyErrors;
 use paths::{CopyDirection, CopyPaths};
-pub(super) use project::{JobFiles, Sharing, print_progress};
-pub(crate) use results::fetch_results;
+pub(crate) use project::{JobFiles, Sharing, print_progress};
 pub(crate) use upload::send_project;
 
 /// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to distant
 /// workers.
-const MAX_CHUNKS_IN_FLIGHT: usize = 3;
+pub(super) const MAX_CHUNKS_IN_FLIGHT: usize = 3;
 /// How long an interrupted copy has to remove its partial local files.
-const PARTIAL_COPY_CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const PARTIAL_COPY_CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The signal number of SIGTERM.
 const SIGTERM: i32 = rustix::process::Signal::TERM.as_raw();
 
@@ -133,10 +131,10 @@ fn to_script_paths(lease: &Lease, paths: &CopyPaths) -> Result<(script::ScriptPa
 }
 
 /// The result of a copy thread, with the number of files that it could not copy.
-type CopyThreadResult<T> = io::Result<(T, u64)>;
+pub(super) type CopyThreadResult<T> = io::Result<(T, u64)>;
 
 /// Runs the local side of a copy in its own thread, because file I/O may be slow and a pipe may block indefinitely.
-fn spawn_copy_thread<T: Send + 'static>(
+pub(super) fn spawn_copy_thread<T: Send + 'static>(
     cleanup_guard: Option<mpsc::Sender<()>>,
     errors: &CopyErrors,
     work: impl FnOnce(&mut Report) -> io::Result<T> + Send + 'static,
@@ -152,11 +150,11 @@ fn spawn_copy_thread<T: Send + 'static>(
     result_receiver
 }
 
-async fn join_copy_thread<T>(thread: oneshot::Receiver<CopyThreadResult<T>>) -> CopyThreadResult<T> {
+pub(super) async fn join_copy_thread<T>(thread: oneshot::Receiver<CopyThreadResult<T>>) -> CopyThreadResult<T> {
     thread.await.unwrap_or_else(|_| Err(io::Error::other("the copy thread exited unexpectedly")))
 }
 
-fn copy_failure(error: &io::Error) -> Failure {
+pub(super) fn copy_failure(error: &io::Error) -> Failure {
     Failure::other(error.to_string())
 }
 
@@ -297,7 +295,7 @@ async fn read_remote_output(
                 return Err(Failure::other(format!("on the worker: {}", exit.failure)));
             }
             Output::Exit(exit) if exit.signal != 0 => {
-                super::exit_status::explain_exit(&exit);
+                crate::commands::remote::exit_status::explain_exit(&exit);
                 return Err(Failure::other(format!("on the worker: the copy was ended by signal {}", exit.signal)));
             }
             Output::Exit(exit) => return Ok(shell_status(&exit) == 0),

@@ -12,7 +12,7 @@ use crate::output::streams::print_note;
 
 /// Collects the per-file problems of a copy. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CopyErrors(Arc<Mutex<CopyErrorState>>);
+pub(crate) struct CopyErrors(Arc<Mutex<CopyErrorState>>);
 
 #[derive(Debug, Default)]
 struct CopyErrorState {
@@ -21,7 +21,7 @@ struct CopyErrorState {
 }
 
 impl CopyErrors {
-    pub(super) fn report(&self, line: String) {
+    pub(crate) fn report(&self, line: String) {
         let mut messages = self.0.lock();
         messages.lines += 1;
         if messages.lines == 1 {
@@ -35,13 +35,13 @@ impl CopyErrors {
     }
 
     /// Returns `true` if no problems have been reported.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.lock().lines == 0
     }
 
     /// Returns the final result of a copy, which is an error if some file was not copied (`has_failed`). If exactly one
     /// problem was reported, it becomes that error's message, or is printed as a warning if the copy succeeded.
-    pub(super) fn finish(&self, has_failed: bool) -> Result<(), Failure> {
+    pub(crate) fn finish(&self, has_failed: bool) -> Result<(), Failure> {
         if has_failed {
             return Err(self.failure());
         }
@@ -52,7 +52,7 @@ impl CopyErrors {
     }
 
     /// Returns the error of a copy that has failed.
-    pub(super) fn failure(&self) -> Failure {
+    pub(crate) fn failure(&self) -> Failure {
         let first = self.0.lock().first.take();
         Failure::other(first.unwrap_or_else(|| "some files were not copied: see the messages above".to_owned()))
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use remuda_client::{Client, Lease, WorkerReturnError};
 use remuda_wire::v1::JobOutcome;
 
-use super::copy::JobFiles;
 use super::lease_terms::{LeaseTerms, fetch_job};
+use crate::commands::copy::JobFiles;
 use crate::error::{EXIT_OUTCOME_UNKNOWN, EXIT_UNREACHABLE, Failure};
 use crate::signals::TerminationSignals;
 
@@ -16,7 +16,7 @@ const WAIT_CLEAN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// How long to wait for a worker's cleaning after the cluster has accepted its return.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum CleaningWaitMode {
+pub(crate) enum CleaningWaitMode {
     No,
     /// Wait briefly, so that the next job can find this job's caches.
     Caches,
@@ -24,7 +24,7 @@ pub(super) enum CleaningWaitMode {
 }
 
 impl CleaningWaitMode {
-    pub(super) fn for_job_files(files: &JobFiles) -> Self {
+    pub(crate) fn for_job_files(files: &JobFiles) -> Self {
         if files.project().is_some() { Self::Caches } else { Self::No }
     }
 }
@@ -36,7 +36,7 @@ impl CleaningWaitMode {
 /// lease expires.
 ///
 /// `result` is the job's outcome and exit code, or `None` if we failed before anything was started.
-pub(super) async fn return_worker(
+pub(crate) async fn return_worker(
     client: &Client,
     lease: &Lease,
     result: impl Into<Option<(JobOutcome, Option<u8>)>>,

@@ -30,13 +30,13 @@ const CTRL_C: u8 = 0x03;
 
 /// A guard that keeps the terminal in raw mode and restores its settings on drop.
 #[derive(Debug)]
-pub(super) struct RawTerminal {
+pub(crate) struct RawTerminal {
     before: Termios,
 }
 
 impl RawTerminal {
     /// Switches our terminal to raw mode. Also returns any lines that were typed ahead, which must be sent first.
-    pub(super) fn new() -> Result<(Self, Vec<u8>), Errno> {
+    pub(crate) fn new() -> Result<(Self, Vec<u8>), Errno> {
         let stdin = rustix::stdio::stdin();
         let terminal = Self { before: rustix::termios::tcgetattr(stdin)? };
         let typed_ahead = take_typed_lines(stdin, &terminal.before)?;
@@ -85,7 +85,7 @@ fn take_typed_lines(terminal: BorrowedFd<'_>, modes: &Termios) -> Result<Vec<u8>
 
 /// Puts the terminal in raw mode. Call this again after the process is resumed, because the parent shell has reset the
 /// terminal.
-pub(super) fn make_raw() -> Result<(), Errno> {
+pub(crate) fn make_raw() -> Result<(), Errno> {
     let stdin = rustix::stdio::stdin();
     let mut modes = rustix::termios::tcgetattr(stdin)?;
     modes.make_raw();
@@ -93,7 +93,7 @@ pub(super) fn make_raw() -> Result<(), Errno> {
 }
 
 /// Returns the terminal's size as rows and columns, or 24 by 80 if it is unknown.
-pub(super) fn terminal_size() -> (u16, u16) {
+pub(crate) fn terminal_size() -> (u16, u16) {
     let size = rustix::termios::tcgetwinsize(rustix::stdio::stdin());
     let size = size.or_else(|_| rustix::termios::tcgetwinsize(rustix::stdio::stdout())).ok();
     let size = size.filter(|size| size.ws_row > 0 && size.ws_col > 0);
@@ -102,7 +102,7 @@ pub(super) fn terminal_size() -> (u16, u16) {
 
 /// Sends keystrokes to the command's terminal until the input ends. Signals `leave` when the user types the disconnect
 /// escape, and sets `typed_ctrl_c` once Ctrl-C is typed.
-pub(super) async fn forward_keys(
+pub(crate) async fn forward_keys(
     execution: Arc<Execution>,
     typed_ahead: Vec<u8>,
     leave: oneshot::Sender<()>,

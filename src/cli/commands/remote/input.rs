@@ -59,11 +59,11 @@ enum UnconsumedInput {
 
 /// A handle to the forwarding of standard input to a running job.
 #[derive(Debug)]
-pub(super) struct StdinForwarder(Arc<Mutex<UnconsumedInput>>);
+pub(crate) struct StdinForwarder(Arc<Mutex<UnconsumedInput>>);
 
 impl StdinForwarder {
     /// Starts forwarding standard input to `execution`.
-    pub(super) fn forward_to(execution: Arc<Execution>) -> Self {
+    pub(crate) fn forward_to(execution: Arc<Execution>) -> Self {
         let (send, messages) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let lookahead = Arc::new(Mutex::new(UnconsumedInput::Nothing));
         let source = StdinReader { stdin: rustix::stdio::stdin(), send, lookahead: Arc::clone(&lookahead) };
@@ -74,7 +74,7 @@ impl StdinForwarder {
 
     /// Stops forwarding standard input, and advances it past the bytes that the finished job has read. `read` is their
     /// number, or `None` if the agent is too old to report it, in which case everything sent counts as read.
-    pub(super) async fn finish(&self, read: Option<u64>) {
+    pub(crate) async fn finish(&self, read: Option<u64>) {
         let lookahead = Arc::clone(&self.0);
         let taking = tokio::task::spawn_blocking(move || {
             let mut lookahead = lookahead.lock();

@@ -1,7 +1,7 @@
 //! The `remuda logs` command, which prints the output of a running or finished job.
 //!
-//! It is read-only. The job never waits for this command, and Ctrl-C only stops the printing. `reader.rs` finds the job
-//! and fetches its output.
+//! It is read-only. The job never waits for this command, and Ctrl-C only stops the printing. `remote/reader.rs` finds
+//! the job and fetches its output.
 
 use std::collections::HashSet;
 use std::process::ExitCode;
@@ -12,15 +12,17 @@ use remuda_wire::agent::v1::{ExitStatus, JobCommand};
 use remuda_wire::v1::job::State;
 use tokio::sync::mpsc;
 
-use super::escape_filter::{EscapeFilter, RESET_STYLE};
-use super::exit_status::{EXIT_REMUDA_FAILED, exit_notes, exit_status_for_signal, shell_status};
-use super::output_writer::{self, OutputError, Stream};
-use super::reader::{JobReader, left_queue_error};
 use crate::args::{Context, LogsArgs};
 use crate::commands::jobs;
+use crate::commands::remote::exit_status::{EXIT_REMUDA_FAILED, exit_notes, exit_status_for_signal, shell_status};
+use crate::commands::remote::output_writer::{self, OutputError, Stream};
+use crate::commands::remote::reader::{JobReader, left_queue_error};
 use crate::error::Failure;
 use crate::output::{formatting, terminal};
 use crate::signals::TerminationSignals;
+use escape_filter::{EscapeFilter, RESET_STYLE};
+
+mod escape_filter;
 
 /// The interval at which a followed job is polled for new commands.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -35,21 +35,16 @@ use rustix::process::Signal;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::SignalKind;
 
-use super::command_lease::CommandLease;
-use super::exit_status::{
-    EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_REMUDA_FAILED, exit_status_for_signal, into_exit_code,
-};
-use super::forward::wait_until_lost;
-use super::lease_expiry::{ExpiryWatch, WatchedLease};
-use super::lease_terms::LeaseTerms;
-use super::lease_variables::set_lease_variables;
-use super::local_processes::{LocalProcesses, Scope, send_signal};
-use super::own_returns::OwnReturns;
-use super::program_name;
-use super::relayed_signals::RelayedSignals;
-use super::worker_return::{CleaningWaitMode, return_worker};
 use crate::args::{AcquireArgs, Context};
 use crate::commands::leases::{DEFAULT_WAIT_TIMEOUT, acquire_without_renewal, build_acquire_request};
+use crate::commands::remote::exit_status::{
+    EXIT_COMMAND_NOT_FOUND, EXIT_NOT_EXECUTABLE, EXIT_REMUDA_FAILED, exit_status_for_signal, into_exit_code,
+};
+use crate::commands::remote::forward::wait_until_lost;
+use crate::commands::remote::lease_terms::LeaseTerms;
+use crate::commands::remote::program_name;
+use crate::commands::remote::relayed_signals::RelayedSignals;
+use crate::commands::remote::worker_return::{CleaningWaitMode, return_worker};
 use crate::commands::root::prepare_roots_or_return;
 use crate::commands::worker::user_at_host;
 use crate::error::{EXIT_AUTH, Failure};
@@ -58,6 +53,20 @@ use crate::output::streams::{print_note, print_note_in_background};
 use crate::output::waiting;
 use crate::signals::{SIGHUP, SIGINT, TerminationSignals};
 use crate::state::lease_file::{self, LeaseFileGuard};
+use command_lease::CommandLease;
+use lease_expiry::{ExpiryWatch, WatchedLease};
+use lease_variables::set_lease_variables;
+pub(crate) use lease_variables::{inherited_lease_file, predates_enclosing_command};
+pub(crate) use local_processes::run_as_watchdog;
+use local_processes::{LocalProcesses, Scope, send_signal};
+use own_returns::OwnReturns;
+pub(crate) use own_returns::report_own_return;
+
+mod command_lease;
+mod lease_expiry;
+mod lease_variables;
+mod local_processes;
+mod own_returns;
 
 /// The signals that this process catches and forwards to the command.
 const FORWARDED_SIGNALS: [Signal; 6] =

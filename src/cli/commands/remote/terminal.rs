@@ -25,14 +25,14 @@ static KILLED_BY_CTRL_C: AtomicBool = AtomicBool::new(false);
 
 /// Sends SIGINT to the calling script if Ctrl-C killed the command on the worker. In raw mode, the key went only to the
 /// worker, so the script would otherwise continue. Call this just before exiting.
-pub(super) fn pass_on_ctrl_c() {
+pub(crate) fn pass_on_ctrl_c() {
     if KILLED_BY_CTRL_C.load(Ordering::Relaxed) {
         interrupt_foreground_group();
     }
 }
 
 /// Gives a command a terminal of the local one's size, if `is_wanted`.
-pub(super) fn with_terminal_if(is_wanted: bool, execution: Execution) -> Execution {
+pub(crate) fn with_terminal_if(is_wanted: bool, execution: Execution) -> Execution {
     if !is_wanted {
         return execution;
     }
@@ -41,14 +41,14 @@ pub(super) fn with_terminal_if(is_wanted: bool, execution: Execution) -> Executi
 }
 
 /// Adds the local `TERM` to a command's environment, unless it is set there.
-pub(super) fn with_terminal_type(mut env: HashMap<String, String>) -> HashMap<String, String> {
+pub(crate) fn with_terminal_type(mut env: HashMap<String, String>) -> HashMap<String, String> {
     env.entry("TERM".to_owned()).or_insert_with(|| std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned()));
     env
 }
 
 /// Starts a command, with or without a terminal, and forwards its input, output and signals until it exits or we stop
 /// waiting.
-pub(super) async fn start_and_forward_command(
+pub(crate) async fn start_and_forward_command(
     execution: &Arc<Execution>,
     client: &Client,
     lease: Lease,
@@ -88,7 +88,7 @@ pub(super) async fn start_and_forward_command(
 /// ends. The local terminal is restored when the future completes or is dropped.
 ///
 /// If `signals` is `None`, the caller handles termination signals.
-pub(super) async fn forward_terminal(
+pub(crate) async fn forward_terminal(
     execution: &Arc<Execution>,
     client: &Client,
     lease: Lease,
