@@ -178,7 +178,7 @@ scenario_tests! {
     deposed_leader: 4,
     reverted_follower: 4,
     reverted_majority: 4,
-    damaged_leader: 2,
+    damaged_leader: 4,
     uncommitted_removal: 1,
     overlapping_faults: 2,
     changing_machines: 2,

@@ -27,8 +27,9 @@ pub(super) fn damaged_leader(cluster: &mut Cluster) {
         std::fs::remove_file(&table).unwrap();
         cluster.volume(leader).sync_everything();
     }
-    if rand::random_bool(0.3) {
+    if rand::random() {
         cluster.check_backup(leader);
+        cluster.run_until("the backup has stopped the replica", ms(500), |cluster| !cluster.is_running(leader));
     }
     cluster.start_replica(followers[0]);
 
