@@ -26,7 +26,7 @@
 
 pub(super) mod clients;
 mod cluster;
-mod damage;
+pub(super) mod damage;
 mod disaster;
 pub(crate) mod disk;
 mod durability;

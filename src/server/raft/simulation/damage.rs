@@ -131,7 +131,7 @@ fn list_files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { list_files(&path) } else { vec![path] }).collect()
 }
 
-pub(super) fn copy_directory(from: &Path, to: &Path) {
+pub(in crate::raft) fn copy_directory(from: &Path, to: &Path) {
     for file in list_files(from) {
         let copy = to.join(file.strip_prefix(from).unwrap());
         fs::create_dir_all(copy.parent().unwrap()).unwrap();

@@ -10,8 +10,10 @@ use remuda_wire::raft::v1 as peer;
 
 use super::cluster::{Cluster, TEST_TIMEOUT, commit, eventually};
 use crate::raft::Node;
+use crate::raft::data_dir::DataDir;
 use crate::raft::log::{LogOptions, LogStore};
 use crate::raft::net::channel::{Channels, Purpose};
+use crate::raft::simulation::damage::copy_directory;
 use crate::raft::state::SnapshotDir;
 use crate::raft::types::log_id;
 
@@ -58,6 +60,34 @@ async fn a_follower_far_behind_is_caught_up_by_a_snapshot() {
     cluster.kill(behind).await;
     cluster.start(&[behind]).await;
     cluster.wait_for_agreement(committed.revision).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_whose_state_is_ahead_of_its_log_keeps_its_data() {
+    let mut cluster = Cluster::started(10_000).await;
+    let follower = cluster.follower().await;
+    cluster.kill(follower).await;
+    let log = cluster.data_dir(follower).join("replica/log");
+    let earlier_log = cluster.data_dir(follower).with_extension("log");
+    copy_directory(&log, &earlier_log);
+
+    cluster.start(&[follower]).await;
+    let committed = commit(&cluster.nodes[&cluster.leader().await], Command::Tick).await;
+    cluster.wait_for_agreement(committed.revision).await;
+    cluster.nodes[&follower].shared().save().unwrap();
+    cluster.kill(follower).await;
+
+    // A power failure between installing a snapshot and purging the log leaves the same situation.
+    std::fs::remove_dir_all(&log).unwrap();
+    std::fs::rename(earlier_log, log).unwrap();
+    let data_dir = cluster.data_dir(follower);
+    let store = || DataDir::open(&data_dir, Some(follower)).unwrap().identity.store;
+    let before = store();
+    cluster.start(&[follower]).await;
+    cluster.wait_for_agreement(committed.revision).await;
+
+    cluster.kill(follower).await;
+    assert_eq!(store(), before, "the follower has discarded its data");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
