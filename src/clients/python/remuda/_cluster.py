@@ -367,7 +367,9 @@ class _RetriedCall(Generic[A]):
 
     def _choose_endpoint(self) -> str | None:
         first = self._options.first_endpoint
-        untried = first if first is not None and first not in self._tried else self._cluster.endpoints.choose(self._tried)
+        untried = (
+            first if first is not None and first not in self._tried else self._cluster.endpoints.choose(self._tried)
+        )
         if untried is None and self._balancers and self._reconnections < MAX_RECONNECTIONS:
             self._reconnections += 1
             return self._balancers.pop(0)
@@ -444,15 +446,19 @@ class _RetriedCall(Generic[A]):
         # A replica of an earlier release is still a good choice for other calls.
         if exc.reason != "UNKNOWN_METHOD":
             self._cluster.endpoints.mark_failed(endpoint)
+        self._record_misconfiguration(endpoint, exc)
+        # Prefer to report an error from the client's own cluster, which is more useful.
+        if self._last_error is None or not isinstance(exc, WrongCluster):
+            self._last_error = exc
+
+    def _record_misconfiguration(self, endpoint: str, exc: Error) -> None:
+        """Record whether the client's TLS or proxy settings have caused a failure."""
         # A proxy that has accepted this client before may only be restarting.
         may_recover = isinstance(exc, ProxyRefused) and self._cluster.endpoints.has_served_within(endpoint, math.inf)
         if may_recover:
             self._cluster.endpoints.record_proxy_refusal(exc.message)
         elif is_misconfiguration(exc):
             self._misconfigured.add(endpoint)
-        # Prefer to report an error from the client's own cluster, which is more useful.
-        if self._last_error is None or not isinstance(exc, WrongCluster):
-            self._last_error = exc
 
     def _end_round(self) -> float:
         """Forget which endpoints were tried, and return the seconds to wait before the next round."""

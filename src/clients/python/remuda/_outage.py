@@ -55,7 +55,9 @@ class Outage:
             if self.proxy_refusal:
                 log.warning("%s; trying for up to %gs", self.proxy_refusal, self._timeout)
             else:
-                log.warning("the host of %s is silent; keeping the lease, and waiting for up to %gs", worker, self._timeout)
+                log.warning(
+                    "the host of %s is silent; keeping the lease, and waiting for up to %gs", worker, self._timeout
+                )
 
     def should_retry(self, exc: Error, *, has_responded: bool) -> bool:
         """Record a failure, and return whether another attempt is worthwhile."""

@@ -522,15 +522,14 @@ def test_launch_script_names_a_missing_interpreter_in_any_shell(shell, program, 
 
 def test_command_that_ended_in_time_has_not_timed_out_if_its_result_arrives_late(worker, monkeypatch):
     read, deliver_signal = _execution.Execution.read, _execution.Execution.deliver_signal
-    timed_out = []
+    timed_out = asyncio.Event()
 
     async def note_timeout(execution, *args):
-        timed_out.append(True)
+        timed_out.set()
         return await deliver_signal(execution, *args)
 
     async def read_after_the_timeout(execution):
-        while not timed_out:
-            await asyncio.sleep(0.05)
+        await timed_out.wait()
         return await read(execution)
 
     monkeypatch.setattr(_execution.Execution, "deliver_signal", note_timeout)

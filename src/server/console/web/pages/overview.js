@@ -59,7 +59,9 @@ function headline(verdicts, problems) {
     const who = last ? `${ids.slice(0, 2).join(", ")} and ${last}` : ids.join(" and ");
     return ids.length ? [`${who} ${ids.length > 1 ? several : singular}.`] : [];
   };
-  if (verdicts.some(({ reason }) => reason === "REPLICAS_FULL")) return "No job can start: the replicas' disks are full.";
+  if (verdicts.some(({ reason }) => reason === "REPLICAS_FULL")) {
+    return "No job can start: the replicas' disks are full.";
+  }
   const unable = verdicts.filter(({ status }) => status === "UNABLE");
   const small = verdicts.filter(({ reason }) => reason === "POOL_TOO_SMALL");
   const sentences = [
