@@ -385,6 +385,7 @@ const SERVER_LAYERS: [&str; 26] = [
     "digest",
     "watchdog",
     "hub",
+    "verdict",
     "metrics",
     "health",
     "failure",

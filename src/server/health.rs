@@ -18,9 +18,6 @@ pub mod monitor;
 pub mod readiness;
 pub(crate) mod readiness_log;
 
-use remuda_registry::needs::{Detail, Need, NeedKind, PoolStatus, PoolVerdict};
-use remuda_registry::{LogTime, PoolId, State};
-
 /// The result of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckResult {
@@ -30,23 +27,4 @@ pub enum CheckResult {
     Warning(String),
     /// The check found that something is broken.
     Failed(String),
-}
-
-/// Returns a pool's verdict, or `None` if the pool does not exist. Unless some replica `accepts_leases`, no job can
-/// start, whatever the replicated state says.
-pub(crate) fn pool_verdict(state: &State, pool: &PoolId, now: LogTime, accepts_leases: bool) -> Option<PoolVerdict> {
-    let mut verdict = state.pool_verdict(pool, now)?;
-    if !accepts_leases {
-        verdict.status = PoolStatus::Unable;
-        verdict.needs.push(Need {
-            kind: NeedKind::ReplicasFull,
-            pool: pool.clone(),
-            subject: "".into(),
-            detail: Detail::Text("every replica is low on disk space".into()),
-            worker: None,
-            count: 1,
-            since: None,
-        });
-    }
-    Some(verdict)
 }

@@ -37,6 +37,7 @@ pub mod service;
 mod tasks;
 pub mod transport;
 mod util;
+mod verdict;
 pub mod watch;
 
 // These are the released paths of the modules.

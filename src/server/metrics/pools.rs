@@ -21,8 +21,8 @@ use remuda_wire::convert::upper_snake_case;
 use remuda_wire::state_reasons;
 
 use super::{cluster_wide_help, saturating_i64};
-use crate::health::pool_verdict;
 use crate::raft::Node;
+use crate::verdict::pool_verdict;
 
 mod activity;
 mod bounded_family;

@@ -14,9 +14,9 @@ use remuda_wire::{state_reasons, v1};
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
-use crate::health;
 use crate::replica::Replica;
 use crate::util::message_budget::MessageBudget;
+use crate::verdict::pool_verdict;
 
 /// The maximum number of problems needing an operator's attention that one response lists, which is more than anyone
 /// can handle at once. Fewer are returned if the message would be too large.
@@ -57,7 +57,7 @@ pub(super) async fn list_operator_problems(
     for pool in &pools {
         replica.node.read(|state| {
             let now = replica.node.log_time(state);
-            let Some(verdict) = health::pool_verdict(state, pool, now, accepts_leases) else { return };
+            let Some(verdict) = pool_verdict(state, pool, now, accepts_leases) else { return };
             advice.extend(state.pool_advice(pool, now).map(|need| need_to_proto(state, &need)));
             needs.extend(verdict.needs.iter().map(|need| need_to_proto(state, need)));
             verdicts.push((verdict.status, pool_verdict_to_proto(pool, &verdict)));

@@ -322,7 +322,7 @@ impl PoolService {
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
         let accepts_leases = self.replica.health.accepts_leases();
         let (stats, verdict, shown) = self.replica.node.read(|state| {
-            let verdict = crate::health::pool_verdict(state, &pool, self.replica.node.log_time(state), accepts_leases);
+            let verdict = crate::verdict::pool_verdict(state, &pool, self.replica.node.log_time(state), accepts_leases);
             (pool_stats(state, &pool), verdict.map(|verdict| pool_verdict_to_proto(&pool, &verdict)), state.revision())
         });
         let mut stats = stats.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;
