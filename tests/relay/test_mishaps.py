@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from office import PREFERRING, OfficeCluster, shell
-from private_cluster import BALANCER, REPLICAS, TIMEOUT, private_cluster
+from private_cluster import BALANCER, PASSTHROUGH, REPLICAS, TIMEOUT, private_cluster
 from prometheus import Prometheus
 from remuda_testbed import until
 
@@ -120,6 +120,12 @@ def isolated_replica(cluster):
     return broken_links(cluster, [(isolated, other) for other in REPLICAS if other != isolated])
 
 
+def isolated_leader(cluster):
+    followers = cluster.followers()
+    [leader] = set(REPLICAS) - set(followers)
+    return broken_links(cluster, [(leader, follower) for follower in followers])
+
+
 def broken_link_between_followers(cluster):
     return broken_links(cluster, [cluster.followers()])
 
@@ -172,7 +178,8 @@ UNHEALTHY = "RemudaUnhealthy"
 UNABLE = "RemudaPoolUnableToServe"
 ROWS = [
     Row(low_disk, check="DISK_LOW", alerts={UNHEALTHY}),
-    Row(isolated_replica, check="", alerts={UNHEALTHY}),
+    Row(isolated_replica, check="NO_SPARE", alerts={UNHEALTHY}),
+    Row(isolated_leader, check="NO_SPARE", alerts={UNHEALTHY}),
     Row(broken_link_between_followers, check="the link between replicas", alerts={UNHEALTHY}),
     Row(all_disks_low, "UNABLE", {"REPLICAS_FULL"}, check="DISK_LOW", alerts={UNHEALTHY, UNABLE}),
     Row(
@@ -214,10 +221,16 @@ def disagreements(row, cluster, prometheus):
         "alerts": (alerts, row.alerts),
     }
 
-    for number, endpoint in PREFERRING.items():
+    signals["no leader"] = (labels('remuda_health{check="NO_LEADER"} > 0', "instance"), set())
+
+    # The balancer chooses each replica in turn. Through an isolated replica alone, only the exit status can agree.
+    routes = {f"the balancer, call {number}": PASSTHROUGH for number in REPLICAS}
+    routes |= {f"replica {number}": endpoint for number, endpoint in PREFERRING.items()}
+    for name, endpoint in routes.items():
         check = cluster.try_run("--endpoints", endpoint, "cluster", "status", "--check")
-        verdict = (check.returncode, (row.check or "") in check.stderr)
-        signals[f"check through replica {number}"] = (verdict, (0 if row.check is None else 10, True))
+        is_isolated = row.check == "NO_SPARE" and endpoint != PASSTHROUGH and "has no leader" in check.stderr
+        verdict = (check.returncode, is_isolated or (row.check or "") in check.stderr)
+        signals[f"check through {name}"] = (verdict, (0 if row.check is None else 10, True))
     return {name: actual for name, (actual, expected) in signals.items() if actual != expected}
 
 
