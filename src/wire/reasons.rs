@@ -40,7 +40,7 @@ pub enum Effect {
     PerCall,
 }
 
-/// What an error is about, which decides whether a client retries the call.
+/// The subject of an error, which decides whether a client retries the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// The error is about the request, or about the resources that it names. Clients never retry it.
@@ -63,7 +63,7 @@ pub const CONTACT_AGE_FACT: &str = "contact_age_ms";
 pub struct Reason {
     /// The reason's name, as sent in `ErrorInfo.reason`.
     pub name: &'static str,
-    /// What the error is about.
+    /// Whether the error concerns the request, the cluster or one replica.
     pub scope: Scope,
     /// The gRPC status code of errors with this reason.
     pub code: Code,

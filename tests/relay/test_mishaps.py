@@ -165,7 +165,7 @@ class Row:
     check: str | None = None
     alerts: set = field(default_factory=set)
     has_attached_jobs: bool = True
-    # What attached jobs tell their users.
+    # A message that each attached job must print.
     notice: str = ""
     status_afterward: str = "SERVING"
 

@@ -33,7 +33,7 @@ const FAILURES_OF_BROKEN_ROUTE: u32 = 3;
 /// The timeout of one check. A replica waits eight seconds for the callback.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// What this agent knows about its route for callbacks.
+/// The state of this agent's checks of its route for callbacks.
 #[derive(Debug, Default)]
 pub(super) struct RouteCheck {
     state: Mutex<RouteState>,

@@ -75,7 +75,7 @@ pub(super) struct Findings {
     pub(super) former_members: Vec<ReplicaAddress>,
 }
 
-/// What remains to be done once this machine's replica votes.
+/// The next step of a membership change, once this machine's replica votes.
 #[derive(Debug, PartialEq)]
 enum NextStep<'a> {
     /// The cluster has exactly the bundle's replicas.

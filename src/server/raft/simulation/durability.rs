@@ -23,7 +23,7 @@ use crate::raft::types::{Identity, Vote};
 /// The outcomes of a power failure that are checked. In the last one, a pointer gets ahead of what it points to.
 const LOSSES: [Loss; 3] = [Loss::Everything, Loss::Writes, Loss::EverythingExcept("state/CURRENT")];
 
-/// What the others know about a replica, and rely on.
+/// The facts about a replica that the other replicas rely on.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Promises {
     pub(super) identity: Identity,

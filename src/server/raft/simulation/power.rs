@@ -28,7 +28,7 @@ static VOLUMES: Mutex<BTreeMap<PathBuf, Arc<Mutex<SyncedState>>>> = Mutex::new(B
 type Inode = u64;
 type Listing = BTreeMap<OsString, Inode>;
 
-/// What a power failure does to the changes that were not synced.
+/// The effect of a power failure on the changes that were not synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Loss {
     /// All writes and all changes to directories are lost.

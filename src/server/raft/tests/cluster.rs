@@ -43,7 +43,7 @@ pub(super) struct Recorder {
     pub(super) jumps: Mutex<Vec<Revision>>,
     /// If set, the next snapshot installation blocks until the sender is dropped.
     pub(super) held: Mutex<Option<mpsc::Receiver<()>>>,
-    /// What the replica is waiting for while it starts.
+    /// The reason why the starting replica waits.
     pub(super) progress: watch::Sender<String>,
 }
 
