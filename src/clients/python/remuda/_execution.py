@@ -8,7 +8,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -28,6 +28,8 @@ from remuda.v1 import lease_pb2
 
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
+# What is known about a command when its timeout expires.
+_State = Literal["unstarted", "running", "exited", "unreachable"]
 
 # The timeout in seconds for one call. The agent waits up to 10 seconds for a command to start.
 CALL_TIMEOUT = 20.0
@@ -59,7 +61,6 @@ class Execution:
         self._lease = lease
         self._outputs = outputs
         self._started = asyncio.Event()
-        self._started_at = 0.0
         self._has_responded = False
         self._input_offset = 0
         self._is_input_offset_known = True
@@ -83,14 +84,20 @@ class Execution:
             await self.while_held(asyncio.wait({work}, timeout=timeout))
             if work.done():
                 return work.result()
-            # The agent started the command before it responded, so a command that still runs has taken at least this long.
-            running_for = asyncio.get_running_loop().time() - self._started_at if self._started.is_set() else 0.0
 
-            is_reachable = True
-            if await self._wait_for_start(work):
+            # An outage may only have delayed the result of a command that exited in time, so ask before stopping it.
+            state: _State = await self._query_state(work) if await self._wait_for_start(work) else "unstarted"
+            is_reachable = state != "unreachable"
+            if state == "running":
                 is_reachable = await self.deliver_signal(SIGTERM, work)
+
             await asyncio.wait({work}, timeout=TERMINATE_GRACE_PERIOD)
-            if work.done() and not work.exception() and _exited_within(work.result(), running_for):
+            if (
+                state == "exited"
+                and work.done()
+                and not work.exception()
+                and _exited_within(work.result(), timeout or 0)
+            ):
                 return work.result()
             if is_reachable and self._started.is_set():
                 is_killed = await self.deliver_signal(SIGKILL, work)
@@ -109,6 +116,19 @@ class Execution:
         await asyncio.wait({work, started}, timeout=CLEANUP_TIMEOUT, return_when=asyncio.FIRST_COMPLETED)
         started.cancel()
         return self._started.is_set()
+
+    async def _query_state(self, following: "asyncio.Task[Any]") -> _State:
+        """Ask the agent whether the command is still running. `following` is the task that follows the command."""
+        request = execution_pb2.GetExecutionRequest(**self._identifier)
+        try:
+            response = await self._call_while_following(request, execution_pb2.GetExecutionResponse, following)
+        except Error as exc:
+            return "unreachable" if exc.is_passing else "running"
+        else:
+            return "exited" if following.done() or (response and response.HasField("exit")) else "running"
+        finally:
+            # Break the reference cycle through the task's exception. See `remuda._loop.wait`.
+            del following
 
     async def _start_and_follow(
         self, request: execution_pb2.ExecuteRequest, stdin: bytes | Source | None
@@ -150,7 +170,6 @@ class Execution:
         request.MergeFrom(execution_pb2.ExecuteRequest(**self._identifier))
         self._lease.has_requested_command = True
         response = await self._call(request, execution_pb2.ExecuteResponse, on_send=self._lease.record_command_sent)
-        self._started_at = asyncio.get_running_loop().time()
         self._started.set()
         return response
 
@@ -195,33 +214,45 @@ class Execution:
             return
         request = execution_pb2.SignalExecutionRequest(**self._identifier, signal=number)
         with suppress(Error, asyncio.TimeoutError):
-            await wait_for(self._call(request, execution_pb2.SignalExecutionResponse), CLEANUP_TIMEOUT)
+            await wait_for(
+                self._call(request, execution_pb2.SignalExecutionResponse, waits_for_cluster=False), CLEANUP_TIMEOUT
+            )
 
     async def deliver_signal(
         self, number: int, following: "asyncio.Task[Any]", *, close_stdout: bool = False, close_stderr: bool = False
     ) -> bool:
         """Send a signal with the usual retries, and return whether the agent accepted it. Never raises `Error`.
 
-        The retries stop early if the lease is lost or `following`, the task that follows the command, ends. With SIGPIPE,
-        an output can be closed, so that the command gets the signal when it next writes there.
+        `following` is the task that follows the command. With SIGPIPE, an output can be closed, so that the command gets
+        the signal when it next writes there.
         """
-        if following.done():
-            return False
         request = execution_pb2.SignalExecutionRequest(
             **self._identifier, signal=number, close_stdout=close_stdout, close_stderr=close_stderr
         )
-        sending = asyncio.create_task(self._call(request, execution_pb2.SignalExecutionResponse))
+        try:
+            return (
+                await self._call_while_following(request, execution_pb2.SignalExecutionResponse, following) is not None
+            )
+        except Error:
+            return False
+        finally:
+            # Break the reference cycle through the task's exception. See `remuda._loop.wait`.
+            del following
+
+    async def _call_while_following(
+        self, request: Message, response_type: type[M], following: "asyncio.Task[Any]"
+    ) -> M | None:
+        """Call the agent until its retries run out or the lease is lost. Return None if `following` ends first."""
+        if following.done():
+            return None
+        sending = asyncio.create_task(self._call(request, response_type, waits_for_cluster=False))
         # Once the worker has been returned, cleaning ends the command.
         timeout = CLEANUP_TIMEOUT if self._lease.is_over else None
         try:
-            with suppress(Error):
-                await self.while_held(
-                    asyncio.wait({sending, following}, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-                )
-                if sending.done():
-                    sending.result()
-                    return True
-            return False
+            await self.while_held(
+                asyncio.wait({sending, following}, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            )
+            return sending.result() if sending.done() else None
         finally:
             sending.cancel()
             # Break the reference cycles through the tasks' exceptions. See `remuda._loop.wait`.
@@ -304,13 +335,15 @@ class Execution:
         response_type: type[M],
         *,
         is_secret: bool = False,
+        waits_for_cluster: bool = True,
         on_send: Callable[[], None] | None = None,
     ) -> M:
-        """Call the agent, retrying transient errors. All calls to an agent are idempotent."""
+        """Call the agent, retrying transient errors. All calls to an agent are idempotent.
+
+        A call that enforces a timeout clears `waits_for_cluster`, because it must not wait indefinitely.
+        """
         timeout = CALL_TIMEOUT + request.ByteSize() // MIN_BYTES_PER_SECOND
-        # Signals enforce the caller's timeouts, so they must not wait indefinitely.
-        is_signal = isinstance(request, execution_pb2.SignalExecutionRequest)
-        outage = Outage(self._lease.cluster.host_timeout, waits_for_cluster=not is_signal)
+        outage = Outage(self._lease.cluster.host_timeout, waits_for_cluster=waits_for_cluster)
         delay = MIN_RETRY_DELAY
 
         while True:

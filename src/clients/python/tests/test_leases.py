@@ -636,6 +636,42 @@ def test_zero_timeout_signals_the_command_only_after_it_has_started(monkeypatch)
     assert signals == [(15, True)]
 
 
+@pytest.mark.parametrize(
+    ("is_running", "milliseconds", "has_timed_out"),
+    [
+        # The agent's clock starts at another moment and runs at another speed, so it can show less than the timeout.
+        (True, 1, True),
+        # An outage can delay the result of a command that has exited by itself.
+        (False, 1, False),
+        (False, 9000, True),
+    ],
+)
+def test_command_times_out_if_it_had_to_be_stopped_or_took_too_long(is_running, milliseconds, has_timed_out):
+    exit_status = execution_pb2.ExitStatus(took={"seconds": milliseconds // 1000, "nanos": milliseconds % 1000 * 10**6})
+    state = execution_pb2.GetExecutionResponse(running=is_running, exit=None if is_running else exit_status)
+    has_ended = threading.Event()
+
+    def get_state(*_):
+        if "Execute" in replica.requests and not is_running:
+            has_ended.set()
+        return state
+
+    def stop(*_):
+        has_ended.set()
+        return execution_pb2.SignalExecutionResponse()
+
+    def follow(*_):
+        until(has_ended.is_set)
+        return execution_pb2.AttachExecutionResponse(exit=exit_status)
+
+    start = [execution_pb2.ExecuteResponse()]
+    with Replica(Execute=start, GetExecution=get_state, SignalExecution=stop, AttachExecution=follow) as replica:
+        serve_agent_too(replica)
+        with remuda.connect(replica.endpoint) as client, client.lease("ci") as worker:
+            with pytest.raises(subprocess.TimeoutExpired) if has_timed_out else nullcontext():
+                worker.run(["make"], timeout=1)
+
+
 @pytest.mark.parametrize("size", [3, 0])
 def test_write_succeeds_if_the_command_read_it_before_exiting(size):
     finished = threading.Event()

@@ -19,7 +19,7 @@ from subprocess import DEVNULL, PIPE, STDOUT
 import pytest
 
 import remuda
-from remuda import _command, _execution, aio
+from remuda import _command, aio
 from remuda_testbed import until
 
 CAPTURED = {"capture_output": True, "text": True}
@@ -518,21 +518,3 @@ def test_launch_script_names_a_missing_interpreter_in_any_shell(shell, program, 
     command = [*shell.split(), "-c", _command.LAUNCH_SCRIPT, "M ", tmp_path, "", program, program]
     env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
     assert subprocess.run(command, stdout=PIPE, stderr=STDOUT, text=True, check=False, env=env).stdout == output
-
-
-def test_command_that_ended_in_time_has_not_timed_out_if_its_result_arrives_late(worker, monkeypatch):
-    read, deliver_signal = _execution.Execution.read, _execution.Execution.deliver_signal
-    timed_out = asyncio.Event()
-
-    async def note_timeout(execution, *args):
-        timed_out.set()
-        return await deliver_signal(execution, *args)
-
-    async def read_after_the_timeout(execution):
-        await timed_out.wait()
-        return await read(execution)
-
-    monkeypatch.setattr(_execution.Execution, "deliver_signal", note_timeout)
-    monkeypatch.setattr(_execution.Execution, "read", read_after_the_timeout)
-
-    assert worker.run(["echo", "passed"], timeout=5, **CAPTURED).stdout == "passed\n"
