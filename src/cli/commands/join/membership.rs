@@ -204,6 +204,19 @@ impl Membership {
         Self { local: Some(local_endpoint(listen)), ..self }
     }
 
+    /// Returns `true` if the bundle's other replicas have formed a cluster without the data on this machine.
+    /// `has_directory` tells whether this machine has a replica's data directory.
+    pub(super) async fn has_cluster_without_this_replica(&self, has_directory: bool) -> bool {
+        let responses = self.survey().await;
+        let members: Vec<_> = responses.values().flat_map(|response| &response.members).collect();
+
+        match self.own_response(&responses) {
+            _ if members.is_empty() => false,
+            Some(own) => members.iter().all(|member| member.store_id != own.store_id),
+            None => !has_directory,
+        }
+    }
+
     /// Fails if a replica with data runs at any of the cluster's addresses, because a restore would create a second
     /// cluster.
     pub(super) async fn check_no_replica_runs(&self) -> Result<(), Failure> {

@@ -4,9 +4,11 @@
 //! | Bundle | Data on this machine | Result |
 //! |---|---|---|
 //! | For a cluster that has not run | Any | The replica creates the cluster together with the others. |
-//! | For an existing cluster, or expired | None | The replica joins the running cluster, or restores a backup. |
+//! | For an existing cluster | None | The replica joins the running cluster, or restores a backup. |
 //! | | A replica's | The certificate and the list of replicas are updated, even while the cluster is down. |
 //! | Older than the installed one | Any | Nothing changes. |
+//!
+//! The cluster exists if the bundle says so or has expired, or if one of the replicas in it reports members.
 
 use std::fs;
 
@@ -67,16 +69,20 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
 
     let data_dir = current.map_or_else(|| layout.data_root.join("replica"), |current| current.data_dir.clone());
     let restore = Restore::plan(args, &data_dir).await?;
-    let is_for_existing_cluster = bundle.cluster_exists || bundle.is_expired() || restore.is_some();
     let mut findings = Findings { has_data: data_dir.join("replica").exists(), ..Findings::default() };
+    let mut is_for_existing_cluster = bundle.cluster_exists || bundle.is_expired() || restore.is_some();
     let mut membership = None;
-    if is_for_existing_cluster && certificate.is_some() {
-        let existing = membership.insert(Membership::new(layout, bundle, current.map(|current| current.listen.peer))?);
+    if certificate.is_some() {
+        let mut listed = Membership::new(layout, bundle, current.map(|current| current.listen.peer))?;
+        is_for_existing_cluster =
+            is_for_existing_cluster || listed.has_cluster_without_this_replica(findings.has_data).await;
+
         if restore.is_some() {
-            existing.check_no_replica_runs().await?;
-        } else {
-            findings = existing.check_can_join(bundle, findings.has_data).await?;
+            listed.check_no_replica_runs().await?;
+        } else if is_for_existing_cluster {
+            findings = listed.check_can_join(bundle, findings.has_data).await?;
         }
+        membership = is_for_existing_cluster.then_some(listed);
     }
 
     // An empty replica can only find the cluster through its settings, and the former replicas may be the only members.

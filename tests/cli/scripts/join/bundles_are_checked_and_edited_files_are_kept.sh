@@ -2,8 +2,9 @@
 #: use basics
 #: use join
 template=$REPOSITORY/packaging/etc/server.toml ca=~/.config/remuda/ca/prod
-# No connection is made to these addresses.
-quiet remuda cluster init prod 127.0.0.1 127.0.0.2 192.0.2.1
+quiet remuda cluster init prod 127.0.0.1 127.0.0.2 127.0.0.3
+# No connection is made to this address, because `join` only calls the other replicas.
+quiet remuda cluster init remote 192.0.2.1
 
 ## secrets are private, and the CA's key is in no bundle
 umask 077; joins 127.0.0.1.bundle; stat -c '%a %n' 127.0.0.1.bundle node node/* $ca/ca.key
@@ -69,4 +70,4 @@ refused 2 remuda cluster init other r1 r1
 refused 2 remuda cluster init other r1 --tls-name 'a b'
 #> error: "a b" is not a valid host{}
 ls -m ~/.config/remuda/ca
-#> prod, test
+#> prod, remote, test
