@@ -184,31 +184,42 @@ fn find_address(id: ReplicaId, member: &Member, answers: &Answers) -> Option<Add
     Some(Address { peer: endpoint.clone(), client: answer.client_endpoint.clone() })
 }
 
+/// Requires two objections to this replica in a row, because its metrics may briefly lag behind its last
+/// acknowledgement.
+#[derive(Default)]
+struct Objections {
+    is_pending: bool,
+}
+
+impl Objections {
+    /// Records the result of a round. Returns its objection if the previous round had one too.
+    fn confirm(&mut self, objection: Option<String>) -> Option<String> {
+        let was_pending = std::mem::replace(&mut self.is_pending, objection.is_some());
+        objection.filter(|_| was_pending)
+    }
+}
+
 /// Keeps the addresses of the other members up to date until the node stops. Stops the node if it has been removed from
 /// the cluster.
 pub(in crate::raft) async fn run_discovery(node: Node) {
     let searching = async {
         let mut silent = BTreeMap::new();
         let mut pause = MIN_DISCOVERY_INTERVAL;
-        let mut objected = false;
+        let mut objections = Objections::default();
         loop {
             let answers = identify_members(&node, &mut silent).await;
             let me = &node.inner.introduction;
             let memory = current_memory(&node);
-            let objection = find_objection(me, &memory, &answers);
-            // Require two objections in a row, because this replica's metrics may briefly lag behind its last
-            // acknowledgement.
-            if let Some(reason) = objection.clone().filter(|_| objected) {
+            if let Some(reason) = objections.confirm(find_objection(me, &memory, &answers)) {
                 if let Some(rollback) = find_rollback(me, &memory, &answers) {
                     run_blocking(|| node.inner.folder.mark_as_reverted(&rollback.describe()));
                 }
                 tracing::error!(reason, "REPLICA_REMOVED: this replica stops");
                 node.stop(StopReason::Removed(reason));
             }
-            objected = objection.is_some();
 
             let has_leader = node.clock().leads_in().is_some() || has_leader(&answers);
-            let is_healthy = silent.is_empty() && has_leader && !objected;
+            let is_healthy = silent.is_empty() && has_leader && !objections.is_pending;
             pause = if is_healthy { DISCOVERY_INTERVAL_HEALTHY } else { DISCOVERY_INTERVAL_DEGRADED.min(pause * 2) };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -309,6 +320,14 @@ mod tests {
 
     fn member(peer: &str, client: &str) -> Member {
         Member { peer: peer.into(), client: client.into(), store_id: StoreId(22) }
+    }
+
+    #[test]
+    fn only_two_objections_in_a_row_stop_a_replica() {
+        let mut objections = Objections::default();
+        let rounds = [Some("a"), None, Some("b"), Some("c")];
+        let confirmed = rounds.map(|objection| objections.confirm(objection.map(str::to_owned)));
+        assert_eq!(confirmed, [None, None, None, Some("c".to_owned())]);
     }
 
     fn introduction(replica: ReplicaId, peer: &str) -> Introduction {
