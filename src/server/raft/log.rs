@@ -339,6 +339,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
+        debug_assert!(self.promises().0 <= vote.leader_id.term, "a replica never returns to an earlier term");
         self.inner.submit_and_wait(|done| Request::Vote { vote, done }).await?;
         *self.inner.vote.lock() = Some(vote);
         Ok(())
@@ -376,6 +377,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let dropped = self.inner.tail.write().truncate(last_log_id);
         if let Some(last) = dropped {
+            let index = |id: Option<LogId>| id.map(|id| id.index);
+            debug_assert!(index(*self.inner.committed.lock()) <= index(last), "a committed entry is never truncated");
             self.inner.submit(Request::Truncate(last));
         }
         Ok(())

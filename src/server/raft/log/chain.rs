@@ -263,6 +263,7 @@ impl<'a> BatchBuilder<'a> {
             self.chain.head.last = Some(last);
             self.chain.head.chain = chain;
         }
+        debug_assert_eq!(self.chain.head.chain, self.last_chain_hash(), "the head row holds the last group's hash");
         self.chain.head.number += 1;
         self.batch.put(row::HEAD_KEY, self.chain.head.encode());
         debug_assert!(

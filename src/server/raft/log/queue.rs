@@ -237,6 +237,7 @@ impl Queue {
     pub(super) fn finish(&self, count: usize) {
         let mut state = self.state.lock();
         state.done += count as u64;
+        debug_assert_eq!(state.done + state.requests.len() as u64, state.submitted, "each request finishes once");
         state.bytes -= std::mem::take(&mut state.taken_bytes);
         state.last_progress_at = Instant::now();
         drop(state);

@@ -91,6 +91,7 @@ impl Tail {
         self.bytes += bytes;
         self.sizes.push(index, bytes as u64);
         self.entries.push_back(entry);
+        self.debug_assert_invariants();
     }
 
     /// Drops all entries after `keep`. Returns the new last id, or `None` if there was nothing to drop.
@@ -108,6 +109,7 @@ impl Tail {
         self.first = self.first.min(from);
         self.last = last;
         self.generation += 1;
+        self.debug_assert_invariants();
         Some(last)
     }
 
@@ -126,6 +128,7 @@ impl Tail {
             self.last = Some(upto);
             self.first = upto.index + 1;
         }
+        self.debug_assert_invariants();
         true
     }
 
@@ -134,6 +137,15 @@ impl Tail {
         while self.bytes > self.limit && self.entries.front().is_some_and(|entry| entry.log_id.index <= written) {
             self.pop_front();
         }
+        self.debug_assert_invariants();
+    }
+
+    fn debug_assert_invariants(&self) {
+        let Some(last) = self.last else { return debug_assert!(self.entries.is_empty() && self.purged.is_none()) };
+        debug_assert_eq!(self.first + self.entries.len() as u64, last.index + 1, "the cache ends where the log ends");
+        debug_assert!(self.start <= self.first, "the cache holds only entries of the log");
+        debug_assert!(self.purged.map(|id| id.index) < Some(self.start), "the log starts after the purged entries");
+        debug_assert_eq!(self.entries.is_empty(), self.bytes == 0, "the cache's size matches its entries");
     }
 
     fn pop_front(&mut self) {

@@ -55,9 +55,15 @@ pub(super) struct Writer {
     pub(super) metrics: LogMetrics,
     /// The time at which to restore the normal compaction threshold, or `None` once that is done.
     pub(super) startup_ends_at: Option<Instant>,
-    /// The index of the newest entry that must stay cached because it is not in RocksDB yet. The second value is the
-    /// number of log truncations when it was appended, which shows whether the index is still valid.
-    pub(super) unevicted: Option<(u64, u64)>,
+    /// The newest entry that must stay cached because it is not in RocksDB yet.
+    pub(super) unevicted: Option<AppendedEntry>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct AppendedEntry {
+    index: u64,
+    /// The number of log truncations before the entry was appended, which shows whether the index is still valid.
+    generation: u64,
 }
 
 /// A summary of one batch's contents, with the callbacks that are waiting for it.
@@ -65,8 +71,7 @@ pub(super) struct Writer {
 struct BatchSummary {
     flushed: Vec<IoFlushed>,
     done: Vec<CompletionSender>,
-    /// The index of the last appended entry, and the number of log truncations before it was appended.
-    appended: Option<(u64, u64)>,
+    appended: Option<AppendedEntry>,
     entries: u64,
     commands: u64,
     bytes: u64,
@@ -192,11 +197,10 @@ impl Writer {
             hit_failpoints_after_sync(&load);
         }
 
-        let synced = needs_sync;
         let appended = load.appended;
         let has_unsynced = !load.needs_sync();
         complete_callbacks(load);
-        if synced && let Err(error) = self.sealer.publish(number) {
+        if needs_sync && let Err(error) = self.sealer.publish(number) {
             abort("cannot write the Raft log's seal file", &error);
         }
 
@@ -218,10 +222,10 @@ impl Writer {
     }
 
     fn evict_written_entries(&mut self) {
-        let Some((last, generation)) = self.unevicted.take() else { return };
+        let Some(AppendedEntry { index, generation }) = self.unevicted.take() else { return };
         let mut tail = self.tail.write();
         if tail.generation() == generation {
-            tail.evict(last);
+            tail.evict(index);
         }
     }
 
@@ -269,7 +273,8 @@ fn add_request(request: Request, builder: &mut BatchBuilder<'_>, summary: &mut B
             summary.entries += entries.len() as u64;
             summary.commands += commands;
             summary.bytes += entries.size() as u64;
-            summary.appended = entries.last().map(|id| (id.index, generation)).or(summary.appended);
+            summary.appended =
+                entries.last().map(|id| AppendedEntry { index: id.index, generation }).or(summary.appended);
             summary.flushed.push(flushed);
             builder.append(entries);
         }
