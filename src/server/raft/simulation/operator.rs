@@ -12,10 +12,14 @@ use super::{HostId, ms};
 const MAX_ATTEMPTS: usize = 100;
 
 impl Cluster {
-    /// Adds the empty replica that runs on `host` to the cluster.
+    /// Adds the empty replica that runs on `host` to the cluster, and retries until the leader confirms that.
     pub(super) fn add_replica(&mut self, host: HostId) {
-        let (leader, _) = self.roles();
-        self.call(leader, |replica| async move { replica.node.add_replicas(&[endpoint_of(host)]).await }).unwrap();
+        self.retry("the addition", |cluster, leader| {
+            let result =
+                cluster.call(leader, |replica| async move { replica.node.add_replicas(&[endpoint_of(host)]).await });
+            tracing::info!(leader, ?result, "ADD");
+            result.is_ok()
+        });
     }
 
     /// Removes a member, and retries until the leader confirms that.
