@@ -109,15 +109,15 @@ impl Statistics {
         self.took.count(took);
         let failure = match result {
             ReturnResult::Clean | ReturnResult::Spent | ReturnResult::NotReused | ReturnResult::Diverted(_) => None,
-            // Strip the details, so that the number of counters stays bounded.
-            ReturnResult::Failed(reason) => reason.to_string().split('(').next().map(str::to_owned),
-            ReturnResult::Lost => Some("Lost".to_owned()),
+            // Leave out the details, so that the number of counters stays bounded.
+            ReturnResult::Failed(reason) => Some(reason.name()),
+            ReturnResult::Lost => Some("Lost"),
         };
         match failure {
             None => self.returns_succeeded += 1,
             Some(reason) => {
                 self.returns_failed += 1;
-                *self.returns_failed_by_reason.entry(reason).or_default() += 1;
+                *self.returns_failed_by_reason.entry(reason.to_owned()).or_default() += 1;
             }
         }
     }

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::{ReplicaId, Revision};
@@ -193,8 +194,16 @@ impl Node {
         let cut_off_for = self.inner.clock.commit_stall().max(self.inner.leader_link.unreachable_for());
         let cut_off_ms = u64::try_from(cut_off_for.as_millis()).unwrap_or(u64::MAX);
 
+        let role = match metrics.state {
+            ServerState::Learner => "LEARNER",
+            ServerState::Follower => "FOLLOWER",
+            ServerState::Candidate => "CANDIDATE",
+            ServerState::Leader => "LEADER",
+            ServerState::Shutdown => "SHUTDOWN",
+        };
+
         peer::StatusResponse {
-            role: format!("{:?}", metrics.state).to_uppercase(),
+            role: role.to_owned(),
             term: metrics.current_term,
             last_log: metrics.last_log_index.unwrap_or(0),
             applied: applied.0,

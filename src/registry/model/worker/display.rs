@@ -22,10 +22,10 @@ display_as_debug!(StateKind, Step, Cause, RetiredReason, TargetState, MoveOrigin
 impl fmt::Display for MaintenanceReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::ProbeFailed { name } => write!(f, "ProbeFailed({name})"),
-            Self::ProbeUnknown { name } => write!(f, "ProbeUnknown({name})"),
-            Self::CleaningFailed { step } => write!(f, "CleaningFailed({step})"),
-            _ => fmt::Debug::fmt(self, f),
+            Self::ProbeFailed { name } | Self::ProbeUnknown { name } | Self::CleaningFailed { step: name } => {
+                write!(f, "{}({name})", self.name())
+            }
+            _ => f.write_str(self.name()),
         }
     }
 }

@@ -110,6 +110,34 @@ pub enum ReasonClass {
 }
 
 impl MaintenanceReason {
+    /// Returns the reason's name without its details. The names are keys in a pool's stored statistics, so they must
+    /// not change.
+    pub(crate) const fn name(&self) -> &'static str {
+        match self {
+            Self::DiskLow => "DiskLow",
+            Self::InodesLow => "InodesLow",
+            Self::MemoryLow => "MemoryLow",
+            Self::LoadHigh => "LoadHigh",
+            Self::ClockSkew => "ClockSkew",
+            Self::ProbeFailed { .. } => "ProbeFailed",
+            Self::LeftoverProcesses => "LeftoverProcesses",
+            Self::LeftoverFiles => "LeftoverFiles",
+            Self::LeftoverMounts => "LeftoverMounts",
+            Self::CleaningTimedOut => "CleaningTimedOut",
+            Self::CleaningFailed { .. } => "CleaningFailed",
+            Self::DeclaredBroken => "DeclaredBroken",
+            Self::JobsFailed => "JobsFailed",
+            Self::Held => "Held",
+            Self::Operator => "Operator",
+            Self::SwapHigh => "SwapHigh",
+            Self::FilesystemReadOnly => "FilesystemReadOnly",
+            Self::OomKills => "OomKills",
+            Self::LinkSlow => "LinkSlow",
+            Self::ProbeUnknown { .. } => "ProbeUnknown",
+            Self::CallbackFailed => "CallbackFailed",
+        }
+    }
+
     /// Returns the category of this reason.
     pub const fn class(&self) -> ReasonClass {
         match self {
