@@ -2,7 +2,7 @@
 //! roots created from it for workers.
 //!
 //! ```text
-//!   `keeper`, one task per pool:   `fetch`, `source`, `snapshot` ──> `builder`: prepare, test
+//!   `keeper`, one task per pool:   `freshness`: outdated? ──> `fetch`, `source`, `snapshot` ──> `builder`: prepare, test
 //!                                  ──> `store`: the pool's current template
 //!   `lease`:                       current template ──> a root for a free worker, or for a lease that has none
 //!   `requested`:                   a job's own image, or no network ──> a root for that lease
@@ -13,6 +13,7 @@
 
 mod builder;
 mod fetch;
+mod freshness;
 mod host_directories;
 mod host_limits;
 mod keeper;

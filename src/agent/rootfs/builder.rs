@@ -186,7 +186,7 @@ impl TemplateBuilder {
         // A copy of a source that was replaced or edited in the meantime may be incomplete.
         self.copy_source(template, &settings.from, control).await?;
         for _ in 1..limits::MAX_COPIES {
-            if template.is_of_host || template.matches(&self.source_fingerprint(&settings.from, control).await?) {
+            if template.is_of_host || template.fingerprint == self.source_fingerprint(&settings.from, control).await? {
                 break;
             }
             let outdated = base.clone();
@@ -218,7 +218,7 @@ impl TemplateBuilder {
         let host = Arc::clone(self.roots.host());
         let source = TemplateSource::resolve(from, &host)?;
         let control = control.clone();
-        run_blocking(move || source.fingerprint(&host, None, &control)).await
+        run_blocking(move || source.fingerprint(&host, &control)).await
     }
 
     /// Copies or unpacks the source `from` into the template's base layer, and notes its fingerprint.
@@ -231,7 +231,7 @@ impl TemplateBuilder {
         let walked = source.clone();
         let into = base.clone();
         let bounds = control.clone();
-        template.fingerprint = run_blocking(move || walked.fingerprint(&host, Some(&into), &bounds)).await?;
+        template.fingerprint = run_blocking(move || walked.snapshot(&host, &into, &bounds)).await?;
 
         if let TemplateSource::File(file) = &source {
             fs::create_dir(&base)?;

@@ -56,55 +56,79 @@ impl TemplateSource {
         format!("{} {} {}.{};{packages}", found.ino(), found.len(), found.ctime(), found.ctime_nsec())
     }
 
-    /// Returns a fingerprint of the files from which a template is built, for detecting changes. If `into` is given,
-    /// also creates that directory and writes a snapshot of the files there. `into` is ignored if the source is a
-    /// single file, such as an archive. Walking the host also removes its restricted files from its templates.
-    pub(super) fn fingerprint(
-        &self,
-        host: &Host,
-        into: Option<&Path>,
-        control: &StepControl,
-    ) -> Result<String, StepError> {
-        let templates = store::templates_directory(host)?;
+    /// Returns a fingerprint of the source's files, for detecting changes.
+    pub(super) fn fingerprint(&self, host: &Host, control: &StepControl) -> Result<String, StepError> {
+        Ok(self.scan(host, control)?.fingerprint)
+    }
+
+    /// Inspects the source's files without changing anything.
+    pub(super) fn scan(&self, host: &Host, control: &StepControl) -> Result<SourceScan, StepError> {
+        self.walk(host, None, control)
+    }
+
+    /// Creates the directory `into` with a snapshot of the source, and returns its fingerprint. If the source is a
+    /// single file, the caller must unpack it instead.
+    pub(super) fn snapshot(&self, host: &Host, into: &Path, control: &StepControl) -> Result<String, StepError> {
         let top = match self {
-            Self::File(file) => return Ok(Self::source_change_indicator(&file.to_string_lossy())),
+            Self::File(_) => return self.fingerprint(host, control),
             Self::Folder(directory) => directory,
             Self::Host => Path::new("/"),
         };
 
         loop {
             // A snapshot of a half-finished installation would make the job's own installations fail.
-            while into.is_some() && packages::is_package_manager_running(top) {
+            while packages::is_package_manager_running(top) {
                 control.pause(PACKAGE_POLL_INTERVAL)?;
             }
 
             let before = packages::database_fingerprint(top);
-            let system = if *self == Self::Host {
-                SourceTree::host(top, &[host.state(), &templates])
-            } else {
-                SourceTree::from_directory(top)
-            };
-            let seen = system.walk(into, control)?;
-
-            // An error in one template must not leave the closed files readable in the others.
-            let mut removed = Ok(());
-            for template in store::list_templates(&templates).iter().filter(|template| template.is_of_host) {
-                let base = template.folder.join(BASE_LAYER);
-                removed =
-                    removed.and(snapshot::remove_restricted_files(&base, &seen.closed, || template.mark_altered()));
-            }
-            removed?;
+            let scan = self.walk(host, Some(into), control)?;
+            // Jobs use the previous template until this one is complete, which may never happen.
+            scan.remove_restricted_files(host)?;
 
             // If the packages changed during the walk, the snapshot may be inconsistent, so take it again.
-            match into {
-                Some(into)
-                    if packages::is_package_manager_running(top) || packages::database_fingerprint(top) != before =>
-                {
-                    fs::remove_dir_all(into)?
-                }
-                _ => return Ok(format!("{:x} {before}", seen.fingerprint)),
+            if !packages::is_package_manager_running(top) && packages::database_fingerprint(top) == before {
+                return Ok(scan.fingerprint);
             }
+            fs::remove_dir_all(into)?;
         }
+    }
+
+    fn walk(&self, host: &Host, into: Option<&Path>, control: &StepControl) -> Result<SourceScan, StepError> {
+        let root = Path::new("/");
+        let (top, tree) = match self {
+            Self::File(file) => {
+                let fingerprint = Self::source_change_indicator(&file.to_string_lossy());
+                return Ok(SourceScan { fingerprint, restricted: Vec::new() });
+            }
+            Self::Folder(directory) => (&**directory, SourceTree::from_directory(directory)),
+            Self::Host => (root, SourceTree::host(root, &[host.state(), &store::templates_directory(host)?])),
+        };
+
+        let packages = packages::database_fingerprint(top);
+        let seen = tree.walk(into, control)?;
+        Ok(SourceScan { fingerprint: format!("{:x} {packages}", seen.fingerprint), restricted: seen.closed })
+    }
+}
+
+/// The result of inspecting a source.
+pub(super) struct SourceScan {
+    pub(super) fingerprint: String,
+    /// The host's files that are not world-readable.
+    restricted: Vec<PathBuf>,
+}
+
+impl SourceScan {
+    /// Removes the files that the host has restricted from all templates that are copies of the host.
+    pub(super) fn remove_restricted_files(&self, host: &Host) -> io::Result<()> {
+        // An error in one template must not leave the files readable in the others.
+        let mut removed = Ok(());
+        for template in store::list_templates(&store::templates_directory(host)?).iter().filter(|it| it.is_of_host) {
+            let base = template.folder.join(BASE_LAYER);
+            removed =
+                removed.and(snapshot::remove_restricted_files(&base, &self.restricted, || template.mark_altered()));
+        }
+        removed
     }
 }
 

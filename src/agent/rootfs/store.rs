@@ -153,9 +153,8 @@ impl Template {
         }
     }
 
-    /// Returns `true` if the template is an unaltered copy of a source with this fingerprint.
-    pub(super) fn matches(&self, fingerprint: &str) -> bool {
-        self.fingerprint == fingerprint && !self.folder.join(ALTERED_FILE).exists()
+    pub(super) fn is_altered(&self) -> bool {
+        self.folder.join(ALTERED_FILE).exists()
     }
 
     /// Keeps the template from being deleted until [`release_candidate`] is called.

@@ -12,10 +12,12 @@ use tokio::sync::watch;
 
 use super::trial::Trial;
 use super::{TemplateStatus, as_one_line};
+use crate::host::Host;
 use crate::images::{ImagePuller, PullErrorKind, PullProgress};
 use crate::processes::{StepControl, StepError};
 use crate::rootfs::builder::{Passed, TemplateBuilder, run_blocking};
 use crate::rootfs::fetch::FetchRecord;
+use crate::rootfs::freshness::{self, SourceState, StoredTemplate};
 use crate::rootfs::lease;
 use crate::rootfs::source::TemplateSource;
 use crate::rootfs::store::{self, CurrentTemplate, Template};
@@ -121,7 +123,8 @@ async fn remove_restricted_host_files(builder: &TemplateBuilder) {
 
     let host = Arc::clone(builder.roots.host());
     let control = StepControl::new(Duration::MAX, &builder.cancel);
-    let walked = run_blocking(move || TemplateSource::Host.fingerprint(&host, None, &control)).await;
+    let walked =
+        run_blocking(move || Ok(TemplateSource::Host.scan(&host, &control)?.remove_restricted_files(&host)?)).await;
     if let Err(StepError::Io(error)) = walked {
         tracing::warn!(%error, "cannot remove the host's restricted files from the previous template");
     }
@@ -193,29 +196,19 @@ async fn up_to_date_template(
     let image = current_image(builder, settings, puller, status, newest.as_ref()).await?;
 
     let record = FetchRecord::new(&directory, &settings.from);
-    let is_fetched = !settings.fetch.is_empty();
-    let source_lock = if is_fetched { Some(record.lock(&control).await?) } else { None };
-    let origin = if is_fetched { record.origin()? } else { None };
-    let other_fetch = origin.filter(|origin| origin.command != settings.fetch && origin.pool != builder.roots.pool());
-
-    // If the source has disappeared, keep its template, unless the source can be fetched again.
-    let is_fresh = match (&newest, TemplateSource::resolve(&settings.from, &host)) {
-        (Some(newest), _) if image.is_some() => newest.image == image,
-        _ if record.is_unfinished()? => false,
-        // Breaking the links in place would change the template under running jobs, so it is rebuilt.
-        (Some(newest), Ok(TemplateSource::Folder(_))) if !newest.copies_directories => false,
-        (Some(newest), Ok(source)) => {
-            let fingerprint = run_blocking(move || source.fingerprint(&host, None, &control)).await?;
-            // Another pool's fetch does not count as a change, or the two pools would take turns fetching forever.
-            newest.matches(&fingerprint) || other_fetch.is_some_and(|origin| origin.fingerprint == fingerprint)
+    let source_lock = if settings.fetch.is_empty() { None } else { Some(record.lock(&control).await?) };
+    let is_current = match &newest {
+        Some(template) => {
+            let source = observe_source(host, settings, image.clone(), &record, control).await?;
+            let stored = StoredTemplate { template, is_altered: template.is_altered() };
+            freshness::is_current(builder.roots.pool(), settings, &source, &stored)
         }
-        (Some(_), Err(_)) => settings.fetch.is_empty(),
-        (None, _) => false,
+        None => false,
     };
     drop(source_lock);
 
     let template = match newest {
-        Some(newest) if is_fresh => newest,
+        Some(newest) if is_current => newest,
         newest => {
             status.send_modify(|status| status.is_building = true);
             let template = builder.build_template(settings, image, newest.is_none()).await?;
@@ -224,4 +217,30 @@ async fn up_to_date_template(
         }
     };
     Ok((template, lock))
+}
+
+/// Finds out what a template's source is like now. If that is the host, also removes the files that it has restricted
+/// from its templates.
+async fn observe_source(
+    host: Arc<Host>,
+    settings: &RootSettings,
+    image: Option<Image>,
+    record: &FetchRecord,
+    control: StepControl,
+) -> Result<SourceState, StepError> {
+    let source = match (image, TemplateSource::resolve(&settings.from, &host)) {
+        (Some(image), _) => return Ok(SourceState::Image(image)),
+        _ if record.is_unfinished()? => return Ok(SourceState::Incomplete),
+        (None, Err(_)) => return Ok(SourceState::Missing),
+        (None, Ok(source)) => source,
+    };
+
+    let origin = if settings.fetch.is_empty() { None } else { record.origin()? };
+    run_blocking(move || {
+        let scan = source.scan(&host, &control)?;
+        scan.remove_restricted_files(&host)?;
+        let is_directory = matches!(source, TemplateSource::Folder(_));
+        Ok(SourceState::Files { is_directory, fingerprint: scan.fingerprint, origin })
+    })
+    .await
 }
