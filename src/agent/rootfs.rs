@@ -25,5 +25,5 @@ mod source;
 mod store;
 mod waiting;
 
-pub(crate) use keeper::TemplateManager;
+pub(crate) use keeper::{RootCheck, RootReport, TemplateManager};
 pub(crate) use store::discard_unused_templates;

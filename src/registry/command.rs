@@ -352,9 +352,7 @@ impl Command {
     pub fn name(&self) -> &'static str {
         self.into()
     }
-}
 
-impl Command {
     /// Returns the feature level that the cluster needs before this command may enter the log. Replicas of earlier
     /// releases cannot decode it.
     pub fn feature_level(&self) -> u32 {
@@ -368,6 +366,7 @@ impl Command {
             Self::BeginReturn { outcome: JobOutcome::FailedDoNotReuse, .. } => limits::LARGE_EXIT_STATUS_LEVEL,
             Self::ReturnJob(job) if job.outcome == JobOutcome::FailedDoNotReuse => limits::LARGE_EXIT_STATUS_LEVEL,
             Self::BeginReturn { outcome: JobOutcome::AgentUnreachable, .. } => limits::MISSED_JOBS_LEVEL,
+            Self::CompleteCleaning { receipt, .. } if receipt.has_root_status() => limits::ROOT_STATUS_LEVEL,
             Self::OpenSessionWithDetails(..) => limits::OBLIGATIONS_LEVEL,
             Self::ReturnJob(_) => limits::SCHEDULERS_LEVEL,
             Self::OpenSession(open) if open.endpoint.is_empty() => limits::SCHEDULERS_LEVEL,

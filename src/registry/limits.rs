@@ -232,6 +232,8 @@ pub const OWN_SCHEDULER_LEVEL: u32 = 8;
 /// The feature level from which a pool records the jobs that could not reach their agents, keeps its record of missed
 /// jobs when workers come and go, and takes workers out of service whose agents cannot call back.
 pub const MISSED_JOBS_LEVEL: u32 = 8;
+/// The feature level from which a cleaning receipt has a typed status for the host's root file system.
+pub(crate) const ROOT_STATUS_LEVEL: u32 = 8;
 /// The number of obligations at which a worker accepts no orders from further selections. They share the worker's row,
 /// which every change of its state rewrites.
 pub(crate) const OBLIGATIONS_PER_WORKER_MAX: usize = if cfg!(test) { 8 } else { 64 };

@@ -7,4 +7,5 @@ mod clients;
 mod pool_settings;
 pub(crate) mod releases;
 mod rolling;
+mod root_status;
 mod stored_data;

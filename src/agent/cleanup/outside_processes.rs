@@ -70,8 +70,8 @@ pub(super) async fn run(
         took: Some(duration_to_proto(started.elapsed())),
         tries: 1,
         evidence: tally.evidence.text(),
-        removed: 0,
         left: tally.left,
+        ..StepResult::default()
     })
 }
 

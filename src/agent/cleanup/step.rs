@@ -19,7 +19,7 @@ use crate::host::job_access::HostWriteAccess;
 use crate::os::mounts::Stacks;
 use crate::processes::{ProcessSearchScope, StepControl, StepError, StepTally, Target, spawn_blocking_in_span};
 use crate::residue::{SnapshotScope, baseline, installed};
-use crate::rootfs::TemplateManager;
+use crate::rootfs::{RootCheck, RootReport, TemplateManager};
 use crate::supervisor::commands;
 use crate::{directories, failpoint, processes};
 
@@ -81,6 +81,7 @@ pub(super) async fn run_step(
         total.removed += tally.removed;
         total.left = tally.left;
         total.shared |= tally.shared;
+        total.root = tally.root;
 
         let may_retry = tries <= step.retries && Instant::now() < deadline;
         match ended {
@@ -132,6 +133,7 @@ pub(super) async fn run_step(
         evidence: total.evidence.text(),
         removed: total.removed,
         left: total.left,
+        root: total.root,
     };
     FinishedStep { result, shared: total.shared }
 }
@@ -183,9 +185,16 @@ async fn attempt_step(
         }
         Ok(Kind::Root | Kind::RootV2) if let Some(templates) = templates => {
             let mut tally = StepTally::default();
-            let checked = templates.wait_for_template(plan, target, control).await.map(|verdict| {
-                tally.left = verdict.is_err().into();
-                tally.evidence.set_summary(verdict.unwrap_or_else(|why| why));
+            let checked = templates.wait_for_template(plan, target, control).await.map(|check| match check {
+                RootCheck::Usable(RootReport { text, status }) => {
+                    tally.evidence.set_summary(text);
+                    tally.root = Some(status);
+                }
+                RootCheck::Unneeded => tally.evidence.set_summary("none: the pool has changed".to_owned()),
+                RootCheck::Unusable(why) => {
+                    tally.evidence.set_summary(why);
+                    tally.left = 1;
+                }
             });
             (checked, tally)
         }

@@ -111,6 +111,8 @@ pub(crate) struct StepTally {
     pub(crate) left: u64,
     /// Whether another of this agent's workers may be responsible for something that the step found.
     pub(crate) shared: bool,
+    /// Whether the root that a `root` step has found is up to date.
+    pub(crate) root: Option<remuda_wire::v1::RootStatus>,
 }
 
 /// Truncates `text` to at most `bytes` bytes, at a character boundary.

@@ -27,7 +27,8 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use remuda_wire::convert::root::{FAILED, MAKING, UNCHECKED};
-use remuda_wire::v1::{CleaningPlan, RootSettings, root_settings};
+use remuda_wire::v1::root_status::State;
+use remuda_wire::v1::{CleaningPlan, RootSettings, RootStatus, root_settings};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -41,7 +42,7 @@ use super::{host_directories, host_limits, lease};
 use crate::host::{Host, WorkerPaths};
 use crate::images::ImagePuller;
 use crate::os::record;
-use crate::processes::{StepControl, StepError, Target, log_and_continue};
+use crate::processes::{MAX_EVIDENCE_BYTES, StepControl, StepError, Target, log_and_continue, truncate};
 use crate::sandbox::RootSpec;
 use crate::sandbox::root::Image;
 
@@ -83,8 +84,31 @@ struct PoolTemplateState {
     /// A lock held by the background task that maintains the pool's template, so that its replacement only starts once
     /// it has finished.
     task_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The template status that each worker's last cleaning receipt reported, and the time of that report.
-    reported: BTreeMap<String, (String, Instant)>,
+    /// What each worker's last cleaning receipt said about the template.
+    reported: BTreeMap<String, LastReport>,
+}
+
+struct LastReport {
+    text: String,
+    /// The state is not saved, so it is unspecified after a restart.
+    state: State,
+    at: Instant,
+}
+
+/// The result of the `root` cleaning step.
+pub(crate) enum RootCheck {
+    Usable(RootReport),
+    /// The pool no longer uses fresh roots.
+    Unneeded,
+    /// The worker cannot get a root, for this reason.
+    Unusable(String),
+}
+
+/// What a cleaning receipt says about the root that the next job will get.
+pub(crate) struct RootReport {
+    /// A description for people, which includes the status.
+    pub(crate) text: String,
+    pub(crate) status: RootStatus,
 }
 
 struct TemplateRefreshTask {
@@ -149,9 +173,10 @@ impl TemplateManager {
             });
             self.apply_settings(worker.pool(), 0, Some(&stored.settings));
             // Earlier releases did not save the status, so their workers are checked once.
-            let reported = record::read(&worker.kept().join(REPORTED_STATUS_FILE)).ok().flatten().unwrap_or_default();
+            let text = record::read(&worker.kept().join(REPORTED_STATUS_FILE)).ok().flatten().unwrap_or_default();
             if let Some(pool) = self.pools.lock().get_mut(worker.pool()) {
-                pool.reported.insert(worker.worker().to_owned(), (reported, Instant::now()));
+                let report = LastReport { text, state: State::Unspecified, at: Instant::now() };
+                pool.reported.insert(worker.worker().to_owned(), report);
             }
         }
     }
@@ -257,21 +282,20 @@ impl TemplateManager {
         self.tasks.spawn(Arc::clone(&self.waiting).watch(worker, root, self.stop.child_token()));
     }
 
-    /// Runs the `root` cleaning step, which waits until the worker's pool has a root file system template. The inner
-    /// result describes the root that the next job will get, or says why there is none.
+    /// Runs the `root` cleaning step, which waits until the worker's pool has a root file system template.
     pub(crate) async fn wait_for_template(
         &self,
         plan: &CleaningPlan,
         target: &Target,
         control: &StepControl,
-    ) -> Result<Result<String, String>, StepError> {
+    ) -> Result<RootCheck, StepError> {
         let worker_paths = &target.roots;
         let (mut status, is_changed) = {
             let pools = self.pools.lock();
             let Some((pool, keeper)) =
                 pools.get(worker_paths.pool()).and_then(|pool| Some((pool, pool.keeper.as_ref()?)))
             else {
-                return Ok(Ok("none: the pool has changed".to_owned()));
+                return Ok(RootCheck::Unneeded);
             };
 
             let now = pool.status.borrow().clone();
@@ -283,9 +307,9 @@ impl TemplateManager {
                 keeper.refresh_requested.notify_one();
             }
 
-            let is_changed =
-                !pool.reported.get(worker_paths.worker()).is_some_and(|(reported, _)| reported.ends_with(MAKING));
-            (pool.status.subscribe(), is_changed && now.current.is_none_or(|it| it.settings != keeper.settings))
+            let last_state = pool.reported.get(worker_paths.worker()).map(|last| last.state);
+            let has_new_settings = now.current.is_none_or(|it| it.settings != keeper.settings);
+            (pool.status.subscribe(), has_new_settings && last_state != Some(State::Building))
         };
 
         if is_changed {
@@ -308,35 +332,35 @@ impl TemplateManager {
             Some(Ok(Ok(status))) => status.clone(),
         };
 
-        let Some(description) = status.description() else { return Ok(Err(status.failure.unwrap_or_default())) };
+        let Some(report) = status.report() else { return Ok(RootCheck::Unusable(status.failure.unwrap_or_default())) };
         // Report now, before a job arrives, if the host lacks a directory or has no user IDs left for this worker.
         let shown = plan.root.iter().try_for_each(|settings| host_directories::check_shown(&self.host, &settings.show));
         if let Err(error) = shown.and_then(|()| worker_paths.claim_fresh_root_uid_range()) {
-            return Ok(Err(error.to_string()));
+            return Ok(RootCheck::Unusable(error.to_string()));
         }
 
         if let Some(current) = status.current.filter(|_| needs_trial) {
             let tried = try_root(plan, target, &current, control).await;
             self.deletion_trigger.notify_one();
             if let Err(error) = tried? {
-                return Ok(Err(as_one_line(&error)));
+                return Ok(RootCheck::Unusable(as_one_line(&error)));
             }
             self.waiting.record_passed_trial(worker_paths.worker());
         }
 
-        self.note_reported(worker_paths, &description);
-        Ok(Ok(description))
+        self.note_reported(worker_paths, &report);
+        Ok(RootCheck::Usable(report))
     }
 
-    /// Remembers the `description` of the pool's root file system template that a worker is about to report in its
-    /// cleaning receipt, so that the agent can tell when that report becomes outdated.
-    fn note_reported(&self, worker_paths: &WorkerPaths, description: &str) {
-        let report = (description.to_owned(), Instant::now());
+    /// Remembers what a worker is about to report in its cleaning receipt, so that the agent can tell when that report
+    /// becomes outdated.
+    fn note_reported(&self, worker_paths: &WorkerPaths, RootReport { text, status }: &RootReport) {
+        let report = LastReport { text: text.clone(), state: status.state(), at: Instant::now() };
         let worker = worker_paths.worker().to_owned();
         let last = self.pools.lock().get_mut(worker_paths.pool()).and_then(|pool| pool.reported.insert(worker, report));
-        if last.is_none_or(|(last, _)| last != description) {
+        if last.is_none_or(|last| last.text != *text) {
             // Without the file, the worker is checked once more after the agent restarts.
-            let _ = record::write_unsynced(&worker_paths.kept().join(REPORTED_STATUS_FILE), &description);
+            let _ = record::write_unsynced(&worker_paths.kept().join(REPORTED_STATUS_FILE), text);
         }
     }
 
@@ -380,14 +404,14 @@ impl TemplateManager {
         let mut outdated = self.waiting.broken();
         for pool in self.pools.lock().values().filter(|pool| pool.keeper.is_some()) {
             let status = pool.status.borrow();
-            let description = status.description();
+            let text = status.report().map(|report| report.text);
             let has_news = status.is_building || !status.is_resuming;
-            if has_news && (description.is_some() || status.failure.is_some()) {
+            if has_news && (text.is_some() || status.failure.is_some()) {
                 let is_trial_due = status.trial.as_ref().is_some_and(|trial| trial.is_due);
-                let is_old = |(reported, at): &(String, Instant)| {
+                let is_old = |last: &LastReport| {
                     is_trial_due
-                        || Some(reported) != description.as_ref()
-                        || at.elapsed() > limits::MAX_TEMPLATE_REPORT_AGE
+                        || Some(&last.text) != text.as_ref()
+                        || last.at.elapsed() > limits::MAX_TEMPLATE_REPORT_AGE
                 };
                 outdated.extend(
                     pool.reported.iter().filter(|(_, reported)| is_old(reported)).map(|(worker, _)| worker.clone()),
@@ -501,7 +525,7 @@ fn as_one_line(error: &impl ToString) -> String {
 impl TemplateStatus {
     /// Describes the root file system that the next job will get, for a cleaning receipt. Returns `None` if there is
     /// none.
-    fn description(&self) -> Option<String> {
+    fn report(&self) -> Option<RootReport> {
         let CurrentTemplate { settings, template } = self.current.as_deref()?;
         let made = prost_types::Timestamp { nanos: 0, ..template.made.into() };
         let prepared =
@@ -514,11 +538,16 @@ impl TemplateStatus {
         let from = template.image.as_ref().map_or_else(|| settings.from.clone(), Image::pinned_name);
         // Keep the text unchanged while retrying a failed build, because every change triggers a check of the free
         // workers.
-        let next = match self.failure.as_ref().or_else(|| self.trial.as_ref()?.failure()) {
-            Some(failure) => format!("{FAILED}{failure}"),
-            None if self.is_building || self.trial.is_some() => MAKING.to_owned(),
-            None => self.failed_check.as_ref().map(|why| format!("{UNCHECKED}{why}")).unwrap_or_default(),
+        let failure = self.failure.as_ref().or_else(|| self.trial.as_ref()?.failure());
+        let (state, marker, problem) = match (failure, &self.failed_check) {
+            (Some(failure), _) => (State::BuildFailed, FAILED, failure.as_str()),
+            _ if self.is_building || self.trial.is_some() => (State::Building, MAKING, ""),
+            (None, Some(why)) => (State::TagUnchecked, UNCHECKED, why.as_str()),
+            (None, None) => (State::Current, "", ""),
         };
-        Some(format!("{from} as of {made}{prepared}; {network} network{}{next}", self.host_limits))
+
+        let text = format!("{from} as of {made}{prepared}; {network} network{}{marker}{problem}", self.host_limits);
+        let problem = truncate(problem, MAX_EVIDENCE_BYTES).to_owned();
+        Some(RootReport { text, status: RootStatus { state: state.into(), problem } })
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt as _, stream};
 use remuda_client::Client;
 use remuda_wire::convert::root::{FAILED, MAKING, UNCHECKED};
+use remuda_wire::v1::root_status::State as RootState;
 use remuda_wire::v1::{self, step::Kind, step_result::Outcome, worker::State};
 
 use crate::output::formatting::{format_count, join_names_with_limit};
@@ -37,7 +38,8 @@ async fn fetch_step_result(client: &Client, worker: &v1::Worker, step: &str) -> 
         let request = v1::ListReturnsRequest { parent: worker.name.clone(), page_size: 2, ..Default::default() };
         receipt = client.request(request).await.ok()?.returns.into_iter().find_map(|earlier| earlier.receipt);
         // The settings may have changed since, so an earlier success does not show that the root is up to date.
-        receipt = receipt.filter(|receipt| receipt.steps.iter().any(|result| result.evidence.contains(FAILED)));
+        let has_failed_build = |result: &v1::StepResult| root_status(result).state() == RootState::BuildFailed;
+        receipt = receipt.filter(|receipt| receipt.steps.iter().any(has_failed_build));
     }
     receipt?.steps.into_iter().find(|result| result.name == step)
 }
@@ -87,13 +89,53 @@ fn describe_root_status(result: Option<v1::StepResult>) -> RootStatus {
     let failure = |text| RootStatus { text, is_failure: true };
 
     let Some(result) = result else { return normal("not reported yet") };
-    match (result.outcome(), result.evidence.split_once(FAILED)) {
-        (Outcome::Done, Some((_, why))) => failure(format!("outdated; building the new root failed: {why}")),
-        (Outcome::Done, None) if result.evidence.ends_with(MAKING) => normal("outdated; the new root is being built"),
-        (Outcome::Done, None) => match result.evidence.split_once(UNCHECKED) {
-            Some((_, why)) => failure(format!("possibly outdated; the image's tag could not be checked: {why}")),
-            None => normal("up to date"),
-        },
-        _ => failure(format!("none: {}", result.evidence)),
+    let status = root_status(&result);
+    match status.state() {
+        _ if result.outcome() != Outcome::Done => failure(format!("none: {}", result.evidence)),
+        RootState::Current => normal("up to date"),
+        RootState::Building => normal("outdated; the new root is being built"),
+        RootState::BuildFailed => failure(format!("outdated; building the new root failed: {}", status.problem)),
+        RootState::TagUnchecked => {
+            failure(format!("possibly outdated; the image's tag could not be checked: {}", status.problem))
+        }
+        RootState::Unspecified => normal(&result.evidence),
+    }
+}
+
+/// Returns the status in the result of a `root` step. Releases before 0.6.0 report it only with a marker in the text.
+fn root_status(result: &v1::StepResult) -> v1::RootStatus {
+    let markers =
+        [(FAILED, RootState::BuildFailed), (MAKING, RootState::Building), (UNCHECKED, RootState::TagUnchecked)];
+    result.root.clone().unwrap_or_else(|| {
+        let marked =
+            markers.into_iter().find_map(|(marker, state)| Some((state, result.evidence.split_once(marker)?.1)));
+        let (state, problem) = marked.unwrap_or((RootState::Current, ""));
+        v1::RootStatus { state: state.into(), problem: problem.to_owned() }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn describe(evidence: &str, state: Option<RootState>) -> String {
+        let root = state.map(|state| v1::RootStatus { state: state.into(), problem: "no space".to_owned() });
+        let outcome = Outcome::Done.into();
+        let result = v1::StepResult { outcome, evidence: evidence.to_owned(), root, ..Default::default() };
+        describe_root_status(Some(result)).text
+    }
+
+    #[test]
+    fn typed_status_and_older_text_are_described_alike() {
+        for (state, marker, expected) in [
+            (RootState::Current, "", "up to date"),
+            (RootState::Building, "; a new one is being made", "outdated; the new root is being built"),
+            (RootState::BuildFailed, "; a new one has failed: no space", "the new root failed: no space"),
+            (RootState::TagUnchecked, "; its tag could not be checked: no space", "could not be checked: no space"),
+        ] {
+            let from_text = describe(&format!("host as of today; own network{marker}"), None);
+            assert!(from_text.ends_with(expected), "{from_text}");
+            assert_eq!(describe(&format!("/srv/a{FAILED}b as of today"), Some(state)), from_text);
+        }
     }
 }

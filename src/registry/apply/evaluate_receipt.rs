@@ -166,7 +166,8 @@ fn failed_custom_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) 
         return None;
     }
 
-    let failed = receipt.steps.iter().find(|step| step_failed(step) || step.outcome != StepOutcome::Done)?;
+    let is_done = |step: &StepView<'_>| matches!(step.outcome, StepOutcome::Done | StepOutcome::DoneWithRoot(_));
+    let failed = receipt.steps.iter().find(|step| step_failed(step) || !is_done(step))?;
     Some(ReceiptEvaluation {
         verdict: Verdict::Unclean(MaintenanceReason::CleaningFailed { step: failed.name.into() }),
         evidence: Some(Evidence(failed.evidence.to_owned())),

@@ -230,6 +230,21 @@ pub enum StepOutcome {
     Skipped,
     /// An outcome from a newer version.
     Other(String),
+    /// The `root` step completed, and says whether the root is up to date. Requires feature level 8.
+    DoneWithRoot(RootStatus),
+}
+
+/// Whether the root file system that a host gives to jobs matches the pool's settings and its source.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum RootStatus {
+    /// The root is up to date.
+    Current,
+    /// The root is outdated, and its replacement is being built.
+    Building,
+    /// The root is outdated, and building its replacement has failed with this message.
+    BuildFailed(String),
+    /// The root may be outdated, because checking the image's tag has failed with this message.
+    TagUnchecked(String),
 }
 
 /// The result of one probe.

@@ -240,7 +240,7 @@ impl AgentService {
         request: v1::ReportCleaningRequest,
         deadline: Instant,
     ) -> Result<v1::ReportCleaningResponse, Failure> {
-        let report = CleaningReport::parse(&request)?;
+        let report = CleaningReport::parse(&request, &self.replica)?;
         self.check_session(&report.agent, report.session, deadline).await?;
         let done = self.replica.propose(report.proposal(), deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
@@ -258,8 +258,15 @@ struct CleaningReport {
 }
 
 impl CleaningReport {
-    fn parse(request: &v1::ReportCleaningRequest) -> Result<Self, Failure> {
-        let command = cleaning_report_from_proto(request)?;
+    fn parse(request: &v1::ReportCleaningRequest, replica: &Replica) -> Result<Self, Failure> {
+        let mut command = cleaning_report_from_proto(request)?;
+        if replica.check_level(&command).is_err() {
+            // Replicas of earlier releases cannot decode a root's status. The step's evidence still describes it.
+            let mut request = request.clone();
+            request.receipt.iter_mut().flat_map(|receipt| &mut receipt.steps).for_each(|step| step.root = None);
+            command = cleaning_report_from_proto(&request)?;
+        }
+
         let agent = parse_agent_id(&request.agent_id).map_err(|why| Failure::new(reasons::INVALID_FIELD, why))?;
         Ok(Self { agent, session: SessionId(request.session), command })
     }

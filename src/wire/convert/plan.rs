@@ -341,7 +341,7 @@ pub(super) fn receipt_from_proto(violations: &mut Violations, field: &str, recei
             violations.duration(format_args!("{field}.steps[{at}].took"), step.took.as_ref()).unwrap_or_default();
         steps.push(StepReceipt {
             name: Arc::from(step.name.as_str()),
-            outcome: step_outcome_from_proto(step.outcome()),
+            outcome: step_outcome_from_proto(step),
             observed: step.observed,
             tries: step.tries,
             took,
@@ -377,13 +377,14 @@ pub(super) fn receipt_from_proto(violations: &mut Violations, field: &str, recei
     }
 }
 
-fn evidence_from_proto(text: &str) -> Evidence {
+pub(super) fn evidence_from_proto(text: &str) -> Evidence {
     Evidence::new(&text[..text.floor_char_boundary(MAX_STEP_EVIDENCE_BYTES)])
 }
 
-fn step_outcome_from_proto(outcome: v1::step_result::Outcome) -> StepOutcome {
-    match outcome {
-        v1::step_result::Outcome::Done => StepOutcome::Done,
+fn step_outcome_from_proto(step: &v1::StepResult) -> StepOutcome {
+    let root = step.root.as_ref().and_then(root::root_status_from_proto);
+    match step.outcome() {
+        v1::step_result::Outcome::Done => root.map_or(StepOutcome::Done, StepOutcome::DoneWithRoot),
         v1::step_result::Outcome::Failed | v1::step_result::Outcome::Unspecified => StepOutcome::Failed,
         v1::step_result::Outcome::TimedOut => StepOutcome::TimedOut,
         v1::step_result::Outcome::Skipped => StepOutcome::Skipped,
@@ -392,7 +393,7 @@ fn step_outcome_from_proto(outcome: v1::step_result::Outcome) -> StepOutcome {
 
 fn step_outcome_to_proto(outcome: &StepOutcome) -> v1::step_result::Outcome {
     match outcome {
-        StepOutcome::Done => v1::step_result::Outcome::Done,
+        StepOutcome::Done | StepOutcome::DoneWithRoot(_) => v1::step_result::Outcome::Done,
         StepOutcome::Failed | StepOutcome::Unsupported | StepOutcome::Other(_) => v1::step_result::Outcome::Failed,
         StepOutcome::TimedOut => v1::step_result::Outcome::TimedOut,
         StepOutcome::Skipped => v1::step_result::Outcome::Skipped,
@@ -410,6 +411,7 @@ pub fn receipt_to_proto(receipt: &Receipt) -> v1::CleaningReceipt {
         evidence: step.evidence.0.clone(),
         removed: step.removed,
         left: step.left,
+        root: root::root_status_to_proto(&step.outcome),
     };
 
     let probe = |check: &CheckReceipt| v1::ProbeResult {

@@ -1,6 +1,6 @@
 //! Converts a pool's `root` settings, which give each job a fresh root file system, to and from protobuf. The registry
-//! stores them as the parameters of the cleaning step `root`. This module also defines the markers with which an agent
-//! reports, in that step's result, which root file system it has.
+//! stores them as the parameters of the cleaning step `root`. This module also converts the status that an agent
+//! reports in that step's result, and defines the markers that describe it to clients before release 0.6.0.
 //!
 //! # Invariants
 //! * Settings survive a round trip unchanged, except that defaults are filled in.
@@ -8,13 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use remuda_registry::Millis;
-use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
+use remuda_registry::plan::{CleaningPlan, PlanStep, RootStatus, StepKind, StepOutcome};
 
+use super::plan::evidence_from_proto;
 use super::step_parameters::{is_normalized_absolute_path, to_json_list, validate_command};
 use super::{Violations, duration, limits};
 use crate::image::{self, ImageName};
 use crate::v1;
 use crate::v1::root_settings::Network;
+use crate::v1::root_status::State;
 
 /// The value of the pool setting `root.from` that builds jobs' root file system from the host's own system files.
 pub const HOST: &str = "host";
@@ -216,6 +218,29 @@ pub(super) fn root_settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSett
         image: text("image").to_owned(),
         allowed_images: list("allowed_images"),
     })
+}
+
+/// Converts the status of a host's root file system. Returns `None` if this release does not know its state.
+pub(super) fn root_status_from_proto(status: &v1::RootStatus) -> Option<RootStatus> {
+    let problem = || evidence_from_proto(&status.problem).0;
+    match status.state() {
+        State::Unspecified => None,
+        State::Current => Some(RootStatus::Current),
+        State::Building => Some(RootStatus::Building),
+        State::BuildFailed => Some(RootStatus::BuildFailed(problem())),
+        State::TagUnchecked => Some(RootStatus::TagUnchecked(problem())),
+    }
+}
+
+pub(super) fn root_status_to_proto(outcome: &StepOutcome) -> Option<v1::RootStatus> {
+    let StepOutcome::DoneWithRoot(status) = outcome else { return None };
+    let (state, problem) = match status {
+        RootStatus::Current => (State::Current, ""),
+        RootStatus::Building => (State::Building, ""),
+        RootStatus::BuildFailed(problem) => (State::BuildFailed, problem.as_str()),
+        RootStatus::TagUnchecked(problem) => (State::TagUnchecked, problem.as_str()),
+    };
+    Some(v1::RootStatus { state: state.into(), problem: problem.to_owned() })
 }
 
 former_names! {

@@ -193,6 +193,7 @@ fn cleaning_receipt_round_trips() {
             evidence: "pid 7".into(),
             removed: 4,
             left: 1,
+            root: None,
         }],
         measures: Some(v1::Measures { disk_free_bytes: 9, cpu_pressure_centipercent: Some(4), ..Default::default() }),
         probes: vec![v1::ProbeResult {
@@ -227,6 +228,34 @@ fn cleaning_receipt_round_trips() {
 
     let found = invalid_fields(agent::cleaning_report_from_proto(&v1::ReportCleaningRequest::default()));
     assert_eq!(found, ["agent_id", "receipt", "receipt.version", "run", "session", "worker"]);
+}
+
+#[test]
+fn root_status_round_trips_and_needs_feature_level_8() {
+    use v1::root_status::State;
+
+    for (state, problem) in [
+        (State::Current, ""),
+        (State::Building, ""),
+        (State::BuildFailed, "no space"),
+        (State::TagUnchecked, "timeout"),
+    ] {
+        let root = Some(v1::RootStatus { state: state.into(), problem: problem.into() });
+        let outcome = v1::step_result::Outcome::Done.into();
+        let step = v1::StepResult { name: "root".into(), outcome, took: seconds(1), root, ..Default::default() };
+        let request = v1::ReportCleaningRequest {
+            agent_id: "agent-0001".into(),
+            session: 1,
+            worker: "pools/ci/workers/w".into(),
+            run: 2,
+            receipt: Some(v1::CleaningReceipt { version: 1, steps: vec![step.clone()], ..Default::default() }),
+        };
+
+        let command = agent::cleaning_report_from_proto(&request).unwrap();
+        assert_eq!(command.feature_level(), 8);
+        let Command::CompleteCleaning { receipt, .. } = command else { panic!("{command:?}") };
+        assert_eq!(plan::receipt_to_proto(&receipt.decode()).steps, [step]);
+    }
 }
 
 #[test]
