@@ -117,7 +117,7 @@ impl Capabilities {
     /// combination of containment mechanisms.
     pub fn detect(switches: &Switches, base: Option<&Path>, contain: &dyn Fn(bool, bool) -> io::Result<()>) -> Self {
         let root = switches.allows("root") && rustix::process::geteuid().is_root();
-        let (own_uid, namespaces) =
+        let Isolation { own_uid, namespaces } =
             strongest_containment(root && switches.allows("own-uid"), switches.allows("namespaces"), contain);
         let cgroup = switches.allows("cgroup").then(|| cgroup::usable_base(base)).flatten();
         let kill = cgroup.as_deref().is_some_and(cgroup::has_kill);
@@ -193,28 +193,27 @@ fn fallback_description(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns the strongest combination of job isolation mechanisms that works on this host, as `(own_uid, namespaces)`.
-fn strongest_containment(
+/// A combination of the mechanisms that isolate jobs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Isolation {
     own_uid: bool,
     namespaces: bool,
-    contain: &dyn Fn(bool, bool) -> io::Result<()>,
-) -> (bool, bool) {
+}
+
+/// Returns the strongest combination of the allowed mechanisms that works on this host.
+fn strongest_containment(own_uid: bool, namespaces: bool, contain: &dyn Fn(bool, bool) -> io::Result<()>) -> Isolation {
     // Prefer a dedicated user alone to namespaces alone, in which the job would run as root.
-    let modes = [(own_uid, namespaces), (own_uid, false), (false, namespaces)];
-    let works = |(own_uid, namespaces): &(bool, bool)| match contain(*own_uid, *namespaces) {
-        Ok(()) => true,
-        Err(error) => {
-            tracing::warn!(
-                own_uid,
-                namespaces,
-                %error,
-                "this containment mode does not work on this host; falling back to a weaker one"
-            );
-            false
-        }
-    };
-    let mut modes: Vec<(bool, bool)> = modes.into_iter().filter(|mode| *mode != (false, false)).collect();
+    let both = Isolation { own_uid, namespaces };
+    let mut modes = vec![both, Isolation { namespaces: false, ..both }, Isolation { own_uid: false, ..both }];
+    modes.retain(|mode| *mode != Isolation::default());
     modes.dedup();
+
+    let works = |&Isolation { own_uid, namespaces }: &Isolation| {
+        let message = "this containment mode does not work on this host; falling back to a weaker one";
+        contain(own_uid, namespaces)
+            .inspect_err(|error| tracing::warn!(own_uid, namespaces, %error, "{message}"))
+            .is_ok()
+    };
     modes.into_iter().find(works).unwrap_or_default()
 }
 
@@ -272,7 +271,7 @@ mod tests {
             ([false, false, false], (false, false)),
         ];
 
-        for ([both, user, spaces], expected) in cases {
+        for ([both, user, spaces], (own_uid, namespaces)) in cases {
             let tried = |own_uid, namespaces| {
                 let works = match (own_uid, namespaces) {
                     (true, true) => both,
@@ -281,13 +280,16 @@ mod tests {
                 };
                 if works { Ok(()) } else { refused() }
             };
-            assert_eq!(strongest_containment(true, true, &tried), expected);
+            assert_eq!(strongest_containment(true, true, &tried), Isolation { own_uid, namespaces });
         }
 
         assert_eq!(
             strongest_containment(false, true, &|own_uid, _| if own_uid { refused() } else { Ok(()) }),
-            (false, true)
+            Isolation { own_uid: false, namespaces: true }
         );
-        assert_eq!(strongest_containment(true, false, &|_, ns| if ns { refused() } else { Ok(()) }), (true, false));
+        assert_eq!(
+            strongest_containment(true, false, &|_, ns| if ns { refused() } else { Ok(()) }),
+            Isolation { own_uid: true, namespaces: false }
+        );
     }
 }

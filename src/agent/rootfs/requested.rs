@@ -104,6 +104,12 @@ pub(crate) fn unblock_first_command(lease: &LeasePaths) {
     let _ = fs::remove_file(lease.home());
 }
 
+/// A container image that a job has asked for, with the login for its registry.
+pub(crate) struct RequestedImage {
+    pub(crate) name: ImageName,
+    pub(crate) login: Option<RegistryLogin>,
+}
+
 impl TemplateManager {
     /// Creates the root file system that a lease's holder has requested, first pulling its container image if it has
     /// one. `settings` and `folders` are the pool's root settings and extra directories, as stated in the lease.
@@ -111,7 +117,7 @@ impl TemplateManager {
         self: &Arc<Self>,
         lease: &LeasePaths,
         (settings, folders): (&RootSettings, &[String]),
-        (image, login): (Option<ImageName>, Option<RegistryLogin>),
+        image: Option<RequestedImage>,
         no_network: bool,
         progress: &watch::Sender<PullProgress>,
     ) -> Result<(), RootRequestError> {
@@ -126,10 +132,10 @@ impl TemplateManager {
         };
 
         let spec = match image {
-            Some(name) => {
+            Some(image) => {
                 let timeout = processes::duration_or(settings.timeout.as_ref(), DEFAULT_PULL_TIMEOUT);
                 let spec_of = |image| lease::build_image_root_spec(worker, settings, image).map(as_requested);
-                self.start_image_root(lease, &name, login, timeout, spec_of, progress).await?
+                self.start_image_root(lease, image, timeout, spec_of, progress).await?
             }
             None => start_root(lease, as_requested(self.root_for_job(worker, settings)?)).await?,
         };
@@ -142,8 +148,7 @@ impl TemplateManager {
     async fn start_image_root(
         &self,
         lease: &LeasePaths,
-        name: &ImageName,
-        login: Option<RegistryLogin>,
+        RequestedImage { ref name, login }: RequestedImage,
         timeout: Duration,
         spec_of: impl Fn(Image) -> io::Result<RootSpec>,
         progress: &watch::Sender<PullProgress>,

@@ -81,11 +81,18 @@ enum DesiredState {
     Lease(AssignedLease),
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Session {
+    id: u64,
+    /// The log revision at which the session was opened.
+    opened_at: u64,
+}
+
 /// The state machine of one worker.
 #[derive(Clone, Debug)]
 pub struct WorkerStateMachine {
     facts: Facts,
-    session: Option<(u64, u64)>,
+    session: Option<Session>,
     desired: DesiredState,
     run_state: CleaningRunState,
     open_lease: Option<AssignedLease>,
@@ -181,17 +188,17 @@ impl WorkerStateMachine {
     /// Returns `true` if an assignment belongs to the agent's current session, and its log `revision` is not from
     /// before that session was opened.
     fn is_current_assignment(&self, session: u64, revision: u64) -> bool {
-        self.session.is_some_and(|(current, opened_at)| session == current && revision >= opened_at)
+        self.session.is_some_and(|current| session == current.id && revision >= current.opened_at)
     }
 
     /// Switches to a new session with the registry, and drops any cleaning run that was assigned in an earlier one. The
     /// registry replaces all unfinished runs when a session opens. A lease is unaffected, because it does not belong to
     /// a session.
     fn on_session_opened(&mut self, session: u64, revision: u64) {
-        if self.session.is_some_and(|(current, _)| current >= session) {
+        if self.session.is_some_and(|current| current.id >= session) {
             return;
         }
-        self.session = Some((session, revision));
+        self.session = Some(Session { id: session, opened_at: revision });
         if matches!(self.desired, DesiredState::Run { .. }) {
             self.desired = DesiredState::Idle;
         }
@@ -235,9 +242,8 @@ impl WorkerStateMachine {
 
     fn on_lease_assigned(&mut self, lease: AssignedLease, actions: &mut Vec<Action>) {
         if lease.epoch > self.facts.seen {
-            let seen = lease.epoch;
-            let epoch = lease.epoch;
-            self.facts = Facts { seen, epoch, job: None, executions: None, ..self.facts.clone() };
+            self.facts =
+                Facts { seen: lease.epoch, epoch: lease.epoch, job: None, executions: None, ..self.facts.clone() };
             actions.push(Action::Persist(self.facts.clone()));
         } else if lease.epoch < self.facts.seen || lease.epoch != self.facts.epoch {
             return;

@@ -160,9 +160,9 @@ impl Node {
         let replication = self.raft().metrics().borrow_watched().replication.clone().unwrap_or_default();
         let others = self.other_voters().into_iter().map(|id| {
             let is_responsive = self.heard_ago(ReplicaId(id)).is_some_and(|age| age < self.clock().lease());
-            (is_responsive, replication.get(&id).copied().flatten(), id)
+            Successor { is_responsive, replicated: replication.get(&id).copied().flatten(), id }
         });
-        best_successor(others).ok_or(TransferError::Alone)
+        others.max().map(|best| best.id).ok_or(TransferError::Alone)
     }
 
     /// Stops Raft and the peer service and flushes the state, so that the process can exit without closing its
@@ -203,11 +203,13 @@ impl Node {
     }
 }
 
-/// Picks the best new leader from `others`, whose items are (is responding, last replicated log id, replica id).
-/// Responding counts more than having the longest log, because in an idle cluster a replica that has just died has the
-/// whole log too.
-fn best_successor(others: impl Iterator<Item = (bool, Option<LogId>, u64)>) -> Option<u64> {
-    others.max().map(|(.., id)| id)
+/// A candidate for the next leader. The greatest is the best. Responding counts more than having the longest log,
+/// because in an idle cluster a replica that has just died has the whole log too.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Successor {
+    is_responsive: bool,
+    replicated: Option<LogId>,
+    id: u64,
 }
 
 #[cfg(test)]
@@ -217,10 +219,14 @@ mod tests {
 
     #[test]
     fn prefers_responsive_successor_with_longest_log() {
-        let has = |index| Some(log_id(3, index));
-        assert_eq!(best_successor([(true, has(9), 2), (false, has(9), 3)].into_iter()), Some(2));
-        assert_eq!(best_successor([(true, has(9), 2), (true, has(8), 3), (true, None, 4)].into_iter()), Some(2));
-        assert_eq!(best_successor([(false, has(8), 2), (false, has(9), 3)].into_iter()), Some(3));
-        assert_eq!(best_successor(std::iter::empty()), None);
+        let successor = |is_responsive, index: Option<u64>, id| Successor {
+            is_responsive,
+            replicated: index.map(|index| log_id(3, index)),
+            id,
+        };
+        assert!(successor(true, Some(8), 2) > successor(false, Some(9), 3));
+        assert!(successor(true, Some(9), 2) > successor(true, Some(8), 3));
+        assert!(successor(true, Some(8), 3) > successor(true, None, 4));
+        assert!(successor(false, Some(9), 2) > successor(false, Some(8), 3));
     }
 }

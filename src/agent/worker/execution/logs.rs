@@ -34,14 +34,17 @@ const MAX_OUTPUT_WAIT: Duration = Duration::from_secs(5);
 /// the results, and its user needs time to notice that and to retry.
 const UNCONFIRMED_READ_DELAY: Duration = Duration::from_secs(3_600);
 
+struct FoundJob {
+    lease: LeasePaths,
+    record: Option<JobRecord>,
+    /// Whether no more commands can be added to the job.
+    is_complete: bool,
+}
+
 impl Executions {
-    /// Returns a job's paths, its record, and `true` if no more commands can be added to the job. Checks that the
-    /// caller holds the lease, unless `is_visitor` says that the cluster has granted it temporary access.
-    async fn look_up_job(
-        &self,
-        proof: &LeaseProof,
-        is_visitor: bool,
-    ) -> Result<(LeasePaths, Option<JobRecord>, bool), Status> {
+    /// Finds a job. Checks that the caller holds the lease, unless `is_visitor` says that the cluster has granted it
+    /// temporary access.
+    async fn look_up_job(&self, proof: &LeaseProof, is_visitor: bool) -> Result<FoundJob, Status> {
         let handle = self.handle(proof)?;
         let lease = self.lease(&handle.name, proof.epoch, None)?;
         // Read the status before the commands, so that no command can be missed if the lease is over.
@@ -61,8 +64,8 @@ impl Executions {
             record_job_in_span(&handle.name, &record.job);
         }
 
-        let is_collecting =
-            job.iter().flat_map(|job| &job.commands).any(|command| command.is_results && command.running);
+        let collects_results = |command: &CommandRecord| command.is_results && command.running;
+        let may_add_results = awaits_results || job.iter().flat_map(|job| &job.commands).any(collects_results);
         match (job.as_ref().filter(|job| !job.secret_sha256.is_empty()), open) {
             _ if job.is_none() && is_over => return Err(output_not_kept_error(self.host.archives_job_output())),
             _ if is_visitor => {}
@@ -72,7 +75,7 @@ impl Executions {
                 check_secret(proof, &grant::wait_for_lease(&self.workers, handle, proof).await?.secret_sha256)?
             }
         }
-        Ok((lease, job, is_over && !awaits_results && !is_collecting))
+        Ok(FoundJob { lease, record: job, is_complete: is_over && !may_add_results })
     }
 }
 
@@ -84,7 +87,8 @@ impl OutputService for Executions {
         request: Request<ListCommandsRequest>,
     ) -> Result<Response<ListCommandsResponse>, Status> {
         let proof = check::validate_execution_ref(request.get_ref().lease.as_ref(), None)?.proof;
-        let (_, job, over) = self.look_up_job(proof, self.verify_visitor_access(proof).await?.is_some()).await?;
+        let is_visitor = self.verify_visitor_access(proof).await?.is_some();
+        let FoundJob { record: job, is_complete: over, .. } = self.look_up_job(proof, is_visitor).await?;
         let usage = job.as_ref().and_then(|job| usage_to_proto(job.usage));
         let image = job.as_ref().and_then(|job| job.image.clone()).unwrap_or_default();
         let commands = job.into_iter().flat_map(|job| job.commands).map(command_to_proto).collect();
@@ -96,11 +100,10 @@ impl OutputService for Executions {
         let request = request.into_inner();
         let proof = check::validate_execution_ref(request.lease.as_ref(), None)?.proof;
         let visit = self.verify_visitor_access(proof).await?;
-        let (lease, job, _) = self.look_up_job(proof, visit.is_some()).await?;
+        let FoundJob { lease, record: job, .. } = self.look_up_job(proof, visit.is_some()).await?;
 
         let id = Some(&*request.id).filter(|id| !id.is_empty());
-        let commands = job.map(|job| job.commands);
-        let commands = commands.unwrap_or_default();
+        let commands = job.map(|job| job.commands).unwrap_or_default();
         // Use the ID as a path only if it appears in the job's record.
         let command = commands.iter().find(|command| command.id.as_deref() == id && command.readable);
         let command = command.ok_or_else(|| output_not_kept_error(true))?;

@@ -25,7 +25,7 @@ use super::refusal::{agent_stopping_error, internal_error, refusal_error};
 use super::{Executions, check, grant};
 use crate::host::LeasePaths;
 use crate::images::{PullErrorKind, PullProgress};
-use crate::rootfs::requested::{self, RootRequest, RootRequestError};
+use crate::rootfs::requested::{self, RequestedImage, RootRequest, RootRequestError};
 use crate::sandbox::RootSpec;
 use crate::sandbox::root::Image;
 use crate::supervisor;
@@ -118,7 +118,8 @@ impl Executions {
                 None => {
                     let login = message.login.clone();
                     let login = login.map(|it| RegistryLogin { username: it.username, password: it.password });
-                    current.insert(self.start_preparation(proof, assigned, request, (image, login))).clone()
+                    let image = image.map(|name| RequestedImage { name, login });
+                    current.insert(self.start_preparation(proof, assigned, request, image)).clone()
                 }
             }
         };
@@ -143,7 +144,7 @@ impl Executions {
         proof: &LeaseProof,
         assigned: AssignedLease,
         request: RootRequest,
-        source: (Option<ImageName>, Option<RegistryLogin>),
+        image: Option<RequestedImage>,
     ) -> RootPreparation {
         let (progress_sender, progress) = watch::channel(PullProgress::default());
         let (result_sender, result) = watch::channel(None);
@@ -167,7 +168,7 @@ impl Executions {
                     biased;
                     () = service.closing.cancelled() => Err(agent_stopping_error()),
                     seen = lease_ended => Err(grant::stale_epoch_error(&proof, seen)),
-                    prepared = service.prepare(handle, &assigned, &request, source, &progress_sender) => prepared,
+                    prepared = service.prepare(handle, &assigned, &request, image, &progress_sender) => prepared,
                 }
             };
             result_sender.send_replace(Some(prepared.instrument(span).await));
@@ -182,7 +183,7 @@ impl Executions {
         handle: &WorkerHandle,
         assigned: &AssignedLease,
         request: &RootRequest,
-        source: (Option<ImageName>, Option<RegistryLogin>),
+        image: Option<RequestedImage>,
         progress: &watch::Sender<PullProgress>,
     ) -> Result<(), Status> {
         let lease = self.lease(&handle.name, assigned.epoch, None)?;
@@ -195,10 +196,10 @@ impl Executions {
             None => request.record(&lease).map_err(|error| internal_error(&error))?,
         }
 
-        let settings = check_allowed(assigned, source.0.as_ref(), lease.roots().pool())?;
+        let settings = check_allowed(assigned, image.as_ref().map(|image| &image.name), lease.roots().pool())?;
         let templates = self.workers.context().cleaner.templates().ok_or_else(|| Status::unimplemented(""))?;
         let pool = (settings, assigned.folders.as_slice());
-        let prepared = templates.prepare_requested_root(&lease, pool, source, request.no_network, progress).await;
+        let prepared = templates.prepare_requested_root(&lease, pool, image, request.no_network, progress).await;
         prepared.map_err(|error| {
             tracing::info!(
                 worker = handle.name,

@@ -26,8 +26,24 @@ pub(in crate::raft) struct LinkState {
     /// This follower's latest report that the leader is faulty. It is ignored once the leader has recovered or been
     /// replaced.
     report: Option<peer::LostLeader>,
-    /// The term of a faulty leader, and the time until which its entries are held back.
-    held_entries: Option<(u64, Instant)>,
+    held_entries: Option<HeldEntries>,
+}
+
+/// A delay of the entries from the faulty leader of `term`.
+#[derive(Debug, Clone, Copy)]
+struct HeldEntries {
+    term: u64,
+    until: Instant,
+}
+
+/// The conclusions about the leader whose changes wake subscribers.
+#[derive(PartialEq)]
+struct Assessment {
+    term: Option<u64>,
+    fault: Option<Fault>,
+    needs_probe: bool,
+    /// Whether calls to the leader would probably go unanswered.
+    is_suspected: bool,
 }
 
 impl LinkState {
@@ -36,12 +52,10 @@ impl LinkState {
         self.report.filter(|report| Some(report.term) == term && self.monitor.fault(now).is_some())
     }
 
-    /// Returns the values whose changes wake subscribers: the monitored term, the leader's fault, whether the leader
-    /// needs a probe, and whether calls to it would probably go unanswered.
-    fn conclusions(&self, now: Instant) -> (Option<u64>, Option<Fault>, bool, bool) {
+    fn assess(&self, now: Instant) -> Assessment {
         let term = self.monitor.monitored_term();
         let is_suspected = term.is_some_and(|term| self.monitor.suspects(term, now));
-        (term, self.monitor.fault(now), self.monitor.needs_probe(now), is_suspected)
+        Assessment { term, fault: self.monitor.fault(now), needs_probe: self.monitor.needs_probe(now), is_suspected }
     }
 }
 
@@ -136,15 +150,16 @@ impl LeaderLink {
     /// while a successor is chosen. This is safe, because Raft cannot tell it from a slow network.
     pub(super) fn hold_entries(&self, term: u64, until: Instant) {
         self.state.send_if_modified(|state| {
-            state.held_entries = Some((term, until));
+            state.held_entries = Some(HeldEntries { term, until });
             false
         });
     }
 
     /// Waits until entries from the leader of `term` are no longer held back.
     pub(in crate::raft) async fn wait_until_entries_pass(&self, term: u64) {
-        let hold = || self.state.borrow().held_entries.filter(|(held, until)| *held == term && Instant::now() < *until);
-        while let Some((_, until)) = hold() {
+        let applies = |held: &HeldEntries| held.term == term && Instant::now() < held.until;
+        let current_hold = || self.state.borrow().held_entries.filter(applies);
+        while let Some(HeldEntries { until, .. }) = current_hold() {
             tokio::time::sleep_until(until.into()).await;
         }
     }
@@ -158,9 +173,9 @@ impl LeaderLink {
     pub(super) fn update(&self, change: impl FnOnce(&mut LeaderMonitor, Instant)) {
         self.state.send_if_modified(|state| {
             let now = Instant::now();
-            let before = state.conclusions(now);
+            let before = state.assess(now);
             change(&mut state.monitor, now);
-            state.conclusions(now) != before
+            state.assess(now) != before
         });
     }
 
