@@ -18,7 +18,7 @@ use remuda_wire::v1::HttpProbe;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use super::probe::{connect, url_authority};
+use super::probe::{ProbeFailure, connect, url_authority};
 
 mod limits {
     use std::time::Duration;
@@ -113,10 +113,10 @@ struct Url {
 }
 
 /// Makes one attempt of an HTTP probe. Both the success and the error describe the final response.
-pub(super) async fn probe_http(http: &HttpProbe) -> Result<String, String> {
+pub(super) async fn probe_http(http: &HttpProbe) -> Result<String, ProbeFailure> {
     let path = if http.path.is_empty() { "/" } else { &http.path };
     if path.chars().any(|c| c.is_ascii_control() || c == ' ') || !path.starts_with('/') {
-        return Err(format!("{path:?} is not a path"));
+        return Err(ProbeFailure::Failed(format!("{path:?} is not a path")));
     }
     let mut url = Url { host: http.host.clone(), port: http.port, path: path.to_owned() };
     for _ in 0..=limits::MAX_REDIRECTS {
@@ -127,18 +127,18 @@ pub(super) async fn probe_http(http: &HttpProbe) -> Result<String, String> {
                 Some((None, elsewhere)) => return Ok(format!("{line}, not followed to {elsewhere}")),
                 None => return Ok(line),
             },
-            _ if url.path == path => return Err(line),
-            _ => return Err(format!("{line}, redirected to {}", url.path)),
+            _ if url.path == path => return Err(ProbeFailure::Failed(line)),
+            _ => return Err(ProbeFailure::Failed(format!("{line}, redirected to {}", url.path))),
         }
     }
-    Err(format!("more than {} redirects, the last to {}", limits::MAX_REDIRECTS, url.path))
+    Err(ProbeFailure::Failed(format!("more than {} redirects, the last to {}", limits::MAX_REDIRECTS, url.path)))
 }
 
-async fn get(url: &Url) -> Result<ResponseHead, String> {
+async fn get(url: &Url) -> Result<ResponseHead, ProbeFailure> {
     let stream = connect(&url.host, url.port).await?;
     // Send the path exactly as configured, because a script may compare it as text.
     let request = format_request("GET", &url_authority(&url.host, url.port), &url.path, "");
-    send_request(stream, &request).await.map_err(|error| error.to_string())
+    send_request(stream, &request).await.map_err(|error| ProbeFailure::Failed(error.to_string()))
 }
 
 impl Url {
@@ -201,7 +201,7 @@ mod tests {
             (!closes).then_some(server)
         };
         let (result, _held) = tokio::join!(tokio::time::timeout(TEST_TIMEOUT, probe_http(&probe)), serving);
-        result.expect("the probe should not wait for more data")
+        result.expect("the probe should not wait for more data").map_err(ProbeFailure::into_message)
     }
 
     #[tokio::test]

@@ -45,7 +45,7 @@ mod limits {
 
 /// The way in which a probe attempt failed, with a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum ProbeFailure {
+pub(super) enum ProbeFailure {
     /// The probe found a problem.
     Failed(String),
     /// The probe timed out.
@@ -63,16 +63,10 @@ impl ProbeFailure {
         }
     }
 
-    fn into_message(self) -> String {
+    pub(super) fn into_message(self) -> String {
         match self {
             ProbeFailure::Failed(message) | ProbeFailure::Hung(message) | ProbeFailure::Unknown(message) => message,
         }
-    }
-}
-
-impl From<String> for ProbeFailure {
-    fn from(message: String) -> Self {
-        ProbeFailure::Failed(message)
     }
 }
 
@@ -171,9 +165,9 @@ async fn attempt_probe(
     let tried = async {
         match &probe.action {
             Some(Action::Exec(exec)) => probe_exec(exec, target, timeout, cancel).await,
-            Some(Action::Tcp(tcp)) => Ok(probe_tcp(tcp).await?),
-            Some(Action::Http(http)) => Ok(probe_http(http).await?),
-            Some(Action::Grpc(grpc)) => Ok(probe_grpc(grpc).await?),
+            Some(Action::Tcp(tcp)) => probe_tcp(tcp).await,
+            Some(Action::Http(http)) => probe_http(http).await,
+            Some(Action::Grpc(grpc)) => probe_grpc(grpc).await,
             None => Err(ProbeFailure::Failed("this agent does not know this kind of probe".to_owned())),
         }
     };
@@ -200,10 +194,12 @@ fn probe_kind_name(probe: &Probe) -> &'static str {
     }
 }
 
-pub(super) async fn connect(host: &str, port: u32) -> Result<TcpStream, String> {
-    let port = u16::try_from(port).map_err(|_| format!("{port} is not a port number"))?;
+pub(super) async fn connect(host: &str, port: u32) -> Result<TcpStream, ProbeFailure> {
+    let port = u16::try_from(port).map_err(|_| ProbeFailure::Failed(format!("{port} is not a port number")))?;
     let host = host_or_localhost(host);
-    TcpStream::connect((host, port)).await.map_err(|error| format!("connect {host}:{port}: {error}"))
+    TcpStream::connect((host, port))
+        .await
+        .map_err(|error| ProbeFailure::Failed(format!("connect {host}:{port}: {error}")))
 }
 
 pub(super) fn host_or_localhost(host: &str) -> &str {
@@ -216,23 +212,26 @@ pub(super) fn url_authority(host: &str, port: u32) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-async fn probe_tcp(tcp: &TcpProbe) -> Result<String, String> {
+async fn probe_tcp(tcp: &TcpProbe) -> Result<String, ProbeFailure> {
     connect(&tcp.host, tcp.port).await.map(|_| "connected".to_owned())
 }
 
-async fn probe_grpc(grpc: &GrpcProbe) -> Result<String, String> {
+async fn probe_grpc(grpc: &GrpcProbe) -> Result<String, ProbeFailure> {
     let endpoint = format!("http://{}", url_authority(&grpc.host, grpc.port));
-    let endpoint = tonic::transport::Endpoint::from_shared(endpoint).map_err(|error| error.to_string())?;
+    let endpoint =
+        tonic::transport::Endpoint::from_shared(endpoint).map_err(|error| ProbeFailure::Failed(error.to_string()))?;
     // tonic's own message is only "transport error".
-    let channel =
-        endpoint.connect().await.map_err(|error| format!("connect: {}", anyhow::Error::new(error).root_cause()))?;
+    let channel = endpoint
+        .connect()
+        .await
+        .map_err(|error| ProbeFailure::Failed(format!("connect: {}", anyhow::Error::new(error).root_cause())))?;
 
     let request = HealthCheckRequest { service: grpc.service.clone() };
     let response = HealthClient::new(channel).check(request).await;
     match response.map(|response| response.into_inner().status()) {
         Ok(ServingStatus::Serving) => Ok("SERVING".to_owned()),
-        Ok(other) => Err(other.as_str_name().to_owned()),
-        Err(status) => Err(format!("{:?}: {}", status.code(), status.message())),
+        Ok(other) => Err(ProbeFailure::Failed(other.as_str_name().to_owned())),
+        Err(status) => Err(ProbeFailure::Failed(format!("{:?}: {}", status.code(), status.message()))),
     }
 }
 

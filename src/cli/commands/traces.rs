@@ -50,7 +50,7 @@ const PAGE_SIZE: i32 = 1000;
 pub(crate) async fn run_traces_command(context: &Context, command: TracesCommand) -> Result<(), Failure> {
     let TracesCommand::Export(args) = command;
     let mut exporter = Exporter {
-        collector: Collector::from_environment(args.once).map_err(Failure::usage)?,
+        collector: Collector::from_environment(args.once)?,
         client: context.client()?,
         once: args.once,
         not_before: args.since.and_then(|since| SystemTime::now().checked_sub(since)),

@@ -59,8 +59,8 @@ struct ListedReplicas {
     wanted: Vec<String>,
     former: Vec<String>,
     is_expired: bool,
-    /// The result of comparing the bundle's age with the members' certificates.
-    age_check: Result<(), String>,
+    /// The problem that comparing the bundle's age with the members' certificates has found, if any.
+    age_problem: Option<String>,
 }
 
 /// The state of this machine and its cluster, which `remuda join` inspects before it writes any file.
@@ -95,28 +95,28 @@ type Responses = BTreeMap<String, IdentifyResponse>;
 impl ListedReplicas {
     /// Checks that the bundle (the file from `remuda cluster init`) is recent enough to add and remove replicas.
     /// `members` are the peer endpoints of the cluster's current replicas.
-    fn check_may_change<'a>(&self, mut members: impl Iterator<Item = &'a String>) -> Result<(), String> {
+    fn check_may_change<'a>(&self, mut members: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
         if self.is_expired {
             let days = BUNDLE_LIFETIME.as_secs() / 86_400;
-            return Err(format!(
+            return Err(Failure::File(format!(
                 "this bundle is more than {days} days old: get a new one by repeating `remuda cluster init`"
-            ));
+            )));
         }
 
         let unknown = members.find(|member| !self.wanted.contains(member) && !self.former.contains(member));
         match unknown {
-            Some(unknown) => Err(format!(
+            Some(unknown) => Err(Failure::File(format!(
                 "this bundle is outdated or incomplete, because it does not list the cluster's replica with the peer \
                  port {unknown}. Get a new one from `remuda cluster init --change`, with all replicas"
-            )),
-            None => self.age_check.clone(),
+            ))),
+            None => self.age_problem.clone().map_or(Ok(()), |problem| Err(Failure::File(problem))),
         }
     }
 
     /// Checks that this machine's replica may join the cluster, given the response of a current `member`. Reinstalling
     /// an existing replica is always allowed, but adding a new one requires an up-to-date bundle from
     /// `remuda cluster init`.
-    fn check_may_install(&self, member: &IdentifyResponse) -> Result<(), String> {
+    fn check_may_install(&self, member: &IdentifyResponse) -> Result<(), Failure> {
         let members = || member.members.iter().map(|member| &member.peer_endpoint);
         if members().any(|member| *member == self.own) { Ok(()) } else { self.check_may_change(members()) }
     }
@@ -136,7 +136,8 @@ impl ListedReplicas {
             && let Err(problem) = self.check_may_change(status.replicas.iter().map(|member| &member.peer_endpoint))
         {
             // An earlier bundle may reinstall a member, although the other replicas have changed since.
-            let is_reinstallation = removal.is_none() && (self.is_expired || self.age_check.is_err());
+            let is_reinstallation = removal.is_none() && (self.is_expired || self.age_problem.is_some());
+            let problem = problem.message();
             return if is_reinstallation { NextStep::Leave(problem) } else { NextStep::Refuse(problem) };
         }
         if let Some(absent) = absent {
@@ -191,7 +192,7 @@ impl Membership {
             wanted: peers(&bundle.replicas),
             former: peers(&bundle.former_replicas),
             is_expired: bundle.is_expired(),
-            age_check: Ok(()),
+            age_problem: None,
         };
 
         let dialer = Dialer::to_replicas(&files, false)?;
@@ -239,7 +240,7 @@ impl Membership {
             tokio::time::sleep(LEADER_SEARCH_INTERVAL).await;
             responses = self.survey().await;
         }
-        check_one_cluster(&responses).map_err(Failure::File)?;
+        check_one_cluster(&responses)?;
 
         let own = self.own_response(&responses);
         let has_data = own.map_or(has_directory, |own| !own.empty);
@@ -247,13 +248,13 @@ impl Membership {
         let member = leader.or(responses.values().find(|response| !response.members.is_empty()));
         match member {
             Some(member) => {
-                self.replicas.age_check = self.check_bundle_age(bundle, &responses).await;
-                self.replicas.check_may_install(member).map_err(Failure::File)?;
+                self.replicas.age_problem = self.find_age_problem(bundle, &responses).await;
+                self.replicas.check_may_install(member)?;
             }
             // If the bundle lists no other replica, the cluster may still call this one once it runs.
             None if has_data || (!has_others && !self.replicas.is_expired) => {}
             None => {
-                self.replicas.check_may_change(std::iter::empty()).map_err(Failure::File)?;
+                self.replicas.check_may_change(std::iter::empty())?;
                 return Err(Failure::other(self.describe_missing_cluster()));
             }
         }
@@ -265,28 +266,28 @@ impl Membership {
         Ok(Findings { has_data, is_running_member, has_leader: leader.is_some(), former_members })
     }
 
-    /// Fails if a responding member's certificate is newer than `bundle`. Also fails if their ages cannot be compared.
+    /// Returns a message if a responding member's certificate is newer than `bundle`, or their ages cannot be compared.
     ///
     /// A bundle can be outdated even if it lists all members. The certificates reveal this, because every change of
     /// replicas installs new ones.
-    async fn check_bundle_age(&self, bundle: &Bundle, responses: &Responses) -> Result<(), String> {
+    async fn find_age_problem(&self, bundle: &Bundle, responses: &Responses) -> Option<String> {
         let unknown = |why: &str| format!("cannot tell whether this bundle is outdated: {why}. Repeat this command");
         if responses.values().all(|response| response.empty) {
-            return Err(unknown("no replica with data responds"));
+            return Some(unknown("no replica with data responds"));
         }
 
         for (peer, _) in responses.iter().filter(|(_, response)| !response.empty) {
             let Some(validity) = self.dialer.server_validity(peer, IDENTIFY_TIMEOUT).await else {
-                return Err(unknown(&format!("the certificate at the peer port {peer} could not be read")));
+                return Some(unknown(&format!("the certificate at the peer port {peer} could not be read")));
             };
             if was_issued_after(validity, bundle) {
-                return Err(format!(
+                return Some(format!(
                     "this bundle is outdated, because the replica with the peer port {peer} has a newer certificate. \
                      Get a new bundle by repeating `remuda cluster init`"
                 ));
             }
         }
-        Ok(())
+        None
     }
 
     /// Returns `true` if this machine's replica responds.
@@ -304,7 +305,7 @@ impl Membership {
             return Progress::Waiting("the replica does not respond on its peer port".to_owned());
         };
         if let Err(problem) = check_one_cluster(&responses) {
-            return Progress::Refused(problem);
+            return Progress::Refused(problem.message());
         }
 
         let Some((endpoint, leader)) = find_leader(&responses) else {
@@ -322,7 +323,7 @@ impl Membership {
         let changed = async {
             let Some(member) = leader.members.iter().find(|member| member.store_id == own.store_id) else {
                 if let Err(problem) = self.replicas.check_may_install(leader) {
-                    return Ok(Progress::Refused(problem));
+                    return Ok(Progress::Refused(problem.message()));
                 }
                 let add = v1::AddReplicaRequest { peer_endpoints: vec![self.replicas.own.clone()] };
                 self.call_leader(endpoint, leader, Call::Add(add)).await?;
@@ -445,18 +446,18 @@ fn find_leader(responses: &Responses) -> Option<(&String, &IdentifyResponse)> {
 }
 
 /// Fails if the replicas belong to several clusters, as when one from before a restore is still running.
-fn check_one_cluster(responses: &Responses) -> Result<(), String> {
+fn check_one_cluster(responses: &Responses) -> Result<(), Failure> {
     let members = responses.values().filter(|response| !response.empty && !response.cluster_id.is_empty());
     let clusters: BTreeMap<_, _> = members.map(|response| (&response.cluster_id, &response.peer_endpoint)).collect();
     if clusters.len() <= 1 {
         return Ok(());
     }
     let places: Vec<String> = clusters.iter().map(|(cluster, endpoint)| format!("{cluster} at {endpoint}")).collect();
-    Err(format!(
+    Err(Failure::File(format!(
         "the replicas belong to different clusters ({}). After a restore, stop those of the old cluster and set their \
          data aside",
         places.join(", ")
-    ))
+    )))
 }
 
 /// Classifies an error from the leader as temporary (`Waiting`) or as one that an operator must fix (`Refused`).
@@ -486,7 +487,7 @@ mod tests {
             wanted: peers(&["c", "d"]),
             former: peers(&["a", "b"]),
             is_expired,
-            age_check: Ok(()),
+            age_problem: None,
         };
         let member = |(id, text): (u64, &str)| {
             let (peer, role) = text.split_once('=').unwrap();

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::otlp::{self, Span};
 use super::response::Outcome;
+use crate::error::Failure;
 
 /// The delay before the first retry, which doubles up to the maximum.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -50,16 +51,19 @@ pub(super) struct Collector {
 impl Collector {
     /// Configures the client from the `OTEL_*` environment variables, with the defaults of the OpenTelemetry
     /// specification.
-    pub(super) fn from_environment(once: bool) -> Result<Self, String> {
+    pub(super) fn from_environment(once: bool) -> Result<Self, Failure> {
         let protocol = otlp_variable("PROTOCOL");
         if variables::read_text(&protocol).is_some_and(|value| value != "http/protobuf") {
-            return Err(format!("{protocol} must be http/protobuf: use the collector's HTTP port, usually 4318"));
+            return Err(Failure::usage(format!(
+                "{protocol} must be http/protobuf: use the collector's HTTP port, usually 4318"
+            )));
         }
 
         let endpoint = otlp_variable("ENDPOINT");
         let url = Url::parse(variables::read_text(&endpoint).as_deref().unwrap_or("http://localhost:4318")).ok();
         let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
-        let mut url = url.ok_or_else(|| format!("{endpoint} must be a URL that starts with http:// or https://"))?;
+        let mut url = url
+            .ok_or_else(|| Failure::usage(format!("{endpoint} must be a URL that starts with http:// or https://")))?;
         if endpoint == "OTEL_EXPORTER_OTLP_ENDPOINT" {
             url.set_path(&format!("{}/v1/traces", url.path().trim_end_matches('/')));
         }
@@ -188,7 +192,7 @@ impl Collector {
     }
 }
 
-fn http_client(url: &Url) -> Result<Client, String> {
+fn http_client(url: &Url) -> Result<Client, Failure> {
     let variable = otlp_variable("HEADERS");
     let parse = |(name, value): (String, String)| Some((name.parse::<HeaderName>().ok()?, value.parse().ok()?));
     let headers: Option<HeaderMap> = read_pairs(&variable)?.into_iter().map(parse).collect();
@@ -197,7 +201,7 @@ fn http_client(url: &Url) -> Result<Client, String> {
     let _ = remuda_transport::provider().as_ref().clone().install_default();
     let mut builder = Client::builder()
         .user_agent(concat!("remuda/", env!("CARGO_PKG_VERSION")))
-        .default_headers(headers.ok_or_else(|| format!("{variable} contains an invalid HTTP header"))?)
+        .default_headers(headers.ok_or_else(|| Failure::usage(format!("{variable} contains an invalid HTTP header")))?)
         .redirect(reqwest::redirect::Policy::none())
         .timeout(read_timeout(&otlp_variable("TIMEOUT"))?.unwrap_or(Duration::from_secs(10)));
     if matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")) {
@@ -208,14 +212,17 @@ fn http_client(url: &Url) -> Result<Client, String> {
 
     let variable = otlp_variable("CERTIFICATE");
     if let Some(path) = variables::read_text(&variable) {
-        let pem = std::fs::read(&path).map_err(|error| format!("{variable}: cannot read {path}: {error}"))?;
+        let pem =
+            std::fs::read(&path).map_err(|error| Failure::usage(format!("{variable}: cannot read {path}: {error}")))?;
         let trusted = Certificate::from_pem_bundle(&pem).ok().filter(|trusted| !trusted.is_empty());
-        builder = builder.tls_certs_only(trusted.ok_or_else(|| format!("{variable}: {path} has no PEM certificate"))?);
+        builder = builder.tls_certs_only(
+            trusted.ok_or_else(|| Failure::usage(format!("{variable}: {path} has no PEM certificate")))?,
+        );
     } else if url.scheme() == "http" {
         // Plain HTTP must work on a machine that has no CAs.
         builder = builder.tls_certs_only([]);
     }
-    builder.build().map_err(|error| format!("cannot use TLS: {}", root_cause(&error)))
+    builder.build().map_err(|error| Failure::usage(format!("cannot use TLS: {}", root_cause(&error))))
 }
 
 fn root_cause(error: &dyn std::error::Error) -> String {
@@ -228,20 +235,21 @@ fn otlp_variable(setting: &str) -> String {
     if variables::read_text(&specific).is_some() { specific } else { format!("OTEL_EXPORTER_OTLP_{setting}") }
 }
 
-fn read_number(variable: &str, min: u32) -> Result<Option<u32>, String> {
-    let invalid = || format!("{variable} must be a whole number from {min} to {}, without a unit", u32::MAX);
+fn read_number(variable: &str, min: u32) -> Result<Option<u32>, Failure> {
+    let invalid =
+        || Failure::usage(format!("{variable} must be a whole number from {min} to {}, without a unit", u32::MAX));
     let parse = |value: String| value.parse().ok().filter(|number| *number >= min).ok_or_else(invalid);
     variables::read_text(variable).map(parse).transpose()
 }
 
 /// Reads a timeout in milliseconds, where 0 means no limit.
-fn read_timeout(variable: &str) -> Result<Option<Duration>, String> {
+fn read_timeout(variable: &str) -> Result<Option<Duration>, Failure> {
     let millis = read_number(variable, 0)?;
     Ok(millis.map(|millis| if millis == 0 { Duration::MAX } else { Duration::from_millis(millis.into()) }))
 }
 
 /// Reads a list of the form `key=value,key=value`, whose values are percent-encoded.
-fn read_pairs(variable: &str) -> Result<BTreeMap<String, String>, String> {
+fn read_pairs(variable: &str) -> Result<BTreeMap<String, String>, Failure> {
     let parse = |pair: &str| {
         let (key, value) = pair.split_once('=').filter(|(key, _)| !key.trim().is_empty())?;
         Some((
@@ -251,5 +259,5 @@ fn read_pairs(variable: &str) -> Result<BTreeMap<String, String>, String> {
     };
     let pairs: Option<_> =
         variables::read_text(variable).unwrap_or_default().split_terminator(',').map(parse).collect();
-    pairs.ok_or_else(|| format!("{variable} must have the form KEY=VALUE,KEY=VALUE"))
+    pairs.ok_or_else(|| Failure::usage(format!("{variable} must have the form KEY=VALUE,KEY=VALUE")))
 }

@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 use std::fmt;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use docker_credential::{CredentialRetrievalError, DockerCredential};
@@ -106,16 +107,16 @@ fn default_files(variable: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
     files.into_iter().flatten().collect()
 }
 
-fn read_config(file: &Path) -> Result<Value, String> {
-    let text = std::fs::read(file).map_err(|error| error.to_string())?;
+fn read_config(file: &Path) -> io::Result<Value> {
+    let text = std::fs::read(file)?;
     let text = if text.trim_ascii().is_empty() { b"{}" } else { &text[..] };
-    let config: Value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    let config: Value = serde_json::from_slice(text)?;
     let config = if file.ends_with(LEGACY_FILE) { json!({"auths": config}) } else { config };
     let is_valid = config.is_object() && (config["auths"].is_object() || config["auths"].is_null());
-    is_valid.then_some(config).ok_or_else(|| "it is not in the format that `docker login` writes".to_owned())
+    is_valid.then_some(config).ok_or_else(|| io::Error::other("it is not in the format that `docker login` writes"))
 }
 
-fn login_in(config: &Value, registry: &str, repository: &str) -> Result<Option<RegistryLogin>, String> {
+fn login_in(config: &Value, registry: &str, repository: &str) -> io::Result<Option<RegistryLogin>> {
     let names = if registry == DOCKER_HUB { &DOCKER_HUB_NAMES[..] } else { &[registry] };
     let ask_helper = |helper: &str| {
         let mut logins = names.iter().map(|name| decode(&json!({"credsStore": helper}), name));
@@ -155,7 +156,7 @@ fn best_entry<'a>(config: &'a Value, registry: &str, repository: &str) -> Option
 
 /// Returns the login for the container registry `name` from the Docker configuration `config`, or `None` if it has
 /// none. `config` must contain at most one stored login or credential helper.
-fn decode(config: &Value, name: &str) -> Result<Option<RegistryLogin>, String> {
+fn decode(config: &Value, name: &str) -> io::Result<Option<RegistryLogin>> {
     let (username, password) = match docker_credential::get_credential_from_reader(config.to_string().as_bytes(), name)
     {
         Ok(DockerCredential::UsernamePassword(username, password)) => (username, password),
@@ -164,9 +165,9 @@ fn decode(config: &Value, name: &str) -> Result<Option<RegistryLogin>, String> {
         Err(CredentialRetrievalError::HelperFailure { stdout, .. }) if stdout.contains("not found") => return Ok(None),
         // The helper's standard output could contain a secret.
         Err(CredentialRetrievalError::HelperFailure { helper, stderr, .. }) => {
-            return Err(format!("its credential helper `{helper}` failed: {}", stderr.trim()));
+            return Err(io::Error::other(format!("its credential helper `{helper}` failed: {}", stderr.trim())));
         }
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(io::Error::other(error)),
     };
     Ok((!username.is_empty() || !password.is_empty()).then_some(RegistryLogin { username, password }))
 }

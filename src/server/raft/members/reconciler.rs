@@ -14,6 +14,7 @@ use openraft::type_config::TypeConfigExt;
 use remuda_registry::{Command, Request};
 use remuda_wire::raft::v1 as peer;
 
+use super::requests::MembershipError;
 use super::{Change, IN_STEP_BYTES, LogEnds, Progress, behind, plan};
 use crate::raft::introduction::{ANSWER_TIMEOUT, ask};
 use crate::raft::node::Node;
@@ -179,7 +180,7 @@ impl Node {
         if let Some(change) = plan(view.membership.membership(), &view.progress, &waiting)
             && let Err(error) = self.change_members(&view.membership, change).await
         {
-            tracing::warn!(error, "the membership could not be changed: trying again");
+            tracing::warn!(%error, "the membership could not be changed: trying again");
         }
     }
 
@@ -273,7 +274,7 @@ impl Node {
         &self,
         membership: &StoredMembership,
         change: Change,
-    ) -> Result<Option<ReplicaId>, String> {
+    ) -> Result<Option<ReplicaId>, MembershipError> {
         tracing::info!(?change, "changing the membership");
         let mut admitted = None;
         let change = match change {
@@ -295,20 +296,22 @@ impl Node {
         let changing = self.raft().change_membership_if(change, false, [unchanged]);
         match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, changing).await {
             Ok(Ok(_)) => Ok(admitted),
-            Ok(Err(error)) => Err(error.to_string()),
+            Ok(Err(error)) => Err(MembershipError::Unknown(error.to_string())),
             Err(_) => {
-                Err(format!("the membership change was not committed within {} s", MEMBERSHIP_CHANGE_TIMEOUT.as_secs()))
+                let seconds = MEMBERSHIP_CHANGE_TIMEOUT.as_secs();
+                Err(MembershipError::Unknown(format!("the membership change was not committed within {seconds} s")))
             }
         }
     }
 
     /// Returns a replica id that has never been used, derived from the index of a log entry that is written for this
     /// purpose.
-    async fn next_replica_id(&self, membership: &StoredMembership) -> Result<ReplicaId, String> {
+    async fn next_replica_id(&self, membership: &StoredMembership) -> Result<ReplicaId, MembershipError> {
         loop {
             let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
             let mut written = self.propose_locally(None, vec![Request::unmarked(Command::Tick)], deadline).await;
-            let written = written.pop().ok_or("no answer")?.map_err(|error| error.to_string())?;
+            let written = written.pop().ok_or_else(|| MembershipError::Unknown("no answer".to_owned()))?;
+            let written = written.map_err(|error| MembershipError::Unknown(error.to_string()))?;
             let id = ASSIGNED_FROM + written.revision.0;
             // An operator may have given a founder an id in this range.
             if membership.get_node(&id).is_none() {

@@ -142,8 +142,7 @@ impl Node {
                     // The same replica was listed twice.
                     Some(id) => id,
                     None => {
-                        let admitted = self.change_members(&view.membership, changes(&view, &member)).await;
-                        let admitted = admitted.map_err(MembershipError::Unknown)?;
+                        let admitted = self.change_members(&view.membership, changes(&view, &member)).await?;
                         view = self.inspect_stable_members(&mut last).await?;
                         admitted.ok_or_else(|| MembershipError::Unknown("no replica id was assigned".to_owned()))?
                     }
@@ -180,7 +179,7 @@ impl Node {
             self.transfer_leader(None, deadline).await.map_err(MembershipError::Transfer)?;
             return Err(MembershipError::NotLeader);
         }
-        self.change_members(&view.membership, change).await.map_err(MembershipError::Unknown)?;
+        self.change_members(&view.membership, change).await?;
         Ok(())
     }
 
@@ -203,7 +202,7 @@ impl Node {
         if view.membership.get_joint_config().len() < 2 {
             return Ok(view);
         }
-        self.change_members(&view.membership, Change::Finish).await.map_err(MembershipError::Unknown)?;
+        self.change_members(&view.membership, Change::Finish).await?;
         self.inspect_members(last).await.ok_or(MembershipError::NotLeader)
     }
 
