@@ -13,6 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 const FILE_NAME: &str = "readiness";
 const READY: &str = "ok";
+/// The file's contents while the agent is still connecting, which needs no operator. Every release writes this line.
+pub const CONNECTING: &str = "session none: waiting for a replica to respond";
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Removes the agent's readiness file, so that the agent writes it again and [`read`] cannot return an outdated result.

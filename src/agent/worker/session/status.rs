@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::worker::Workers;
+use crate::worker::{Workers, readiness_file};
 
 /// The explanation for an agent that has no worker left to register.
 pub(super) const ALL_RETIRED: &str = "all workers are retired for good: give them new names, or empty `state_dir` if \
@@ -41,7 +41,7 @@ impl SessionStatus {
     /// Returns the name of the failed check, followed by the reason.
     pub fn check_ready(&self, workers: &Workers) -> Result<(), String> {
         let refused = match self {
-            Self::Connecting => return Err("session none: waiting for a replica to respond".to_owned()),
+            Self::Connecting => return Err(readiness_file::CONNECTING.to_owned()),
             Self::Failed(reason) => return Err(format!("session none: {reason}")),
             Self::Open { refused, .. } => refused,
         };

@@ -131,7 +131,7 @@ impl StartupCheck {
 }
 
 /// Converts the result of an agent's readiness check to its startup progress. The agent reports a failure as
-/// `CHECK: REASON`, and a reason that starts with `waiting` is temporary.
+/// `CHECK: REASON`.
 fn agent_progress(readiness: Option<Result<(), String>>) -> Progress {
     let Some(readiness) = readiness else {
         return Progress::Waiting(
@@ -140,7 +140,7 @@ fn agent_progress(readiness: Option<Result<(), String>>) -> Progress {
     };
     let Err(problem) = readiness else { return Progress::Done };
     let reason = problem.split_once(": ").map_or(problem.as_str(), |(_, reason)| reason).to_owned();
-    if reason.starts_with("waiting") { Progress::Waiting(reason) } else { Progress::Refused(reason) }
+    if problem == readiness_file::CONNECTING { Progress::Waiting(reason) } else { Progress::Refused(reason) }
 }
 
 /// Appends the explanation and the remedy of the first reason code in `problem`.
