@@ -152,9 +152,8 @@ impl Cleaner for HostCleaner {
             }
             templates.begin_cleaning(&roots, plan.root.as_ref());
 
-            if is_lease_only
-                && resumed
-                && job.is_empty()
+            let accepts_changes = is_lease_only && resumed && job.is_empty();
+            if accepts_changes
                 && let Err(error) = run_blocking(external_jobs::accept_operator_changes, &roots, &plan).await
             {
                 tracing::warn!(worker, %error, "cannot accept the current links and mounts of cleaning.folders");
@@ -196,8 +195,8 @@ impl Cleaner for HostCleaner {
                 tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
             }
 
-            if is_lease_only
-                && receipt.as_ref().is_ok_and(reports_clean_worker)
+            let records_paths = is_lease_only && receipt.as_ref().is_ok_and(reports_clean_worker);
+            if records_paths
                 && let Err(error) = run_blocking(external_jobs::record_clean_directories, &roots, &plan).await
             {
                 tracing::error!(worker, %error, "cannot record the real paths of cleaning.folders");

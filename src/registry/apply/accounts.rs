@@ -136,11 +136,10 @@ impl Entry<'_> {
         let Some(known) = known else { return Ok(()) };
         // The account stores only the uses that remain, which may be fewer than were requested.
         let has_same_uses = known.uses.is_some() == new_account.uses.is_some() && known.uses <= new_account.uses;
-        let is_same = known.role == new_account.role
-            && known.pools == new_account.pools
-            && known.expires_at == new_account.lifetime.map(|lifetime| known.made.at + lifetime)
-            && has_same_uses
-            && self.state.team(id) == team.map_or(id.as_str(), |team| &**team);
+        let has_same_access = known.role == new_account.role && known.pools == new_account.pools;
+        let has_same_lifetime = known.expires_at == new_account.lifetime.map(|lifetime| known.made.at + lifetime);
+        let has_same_team = self.state.team(id) == team.map_or(id.as_str(), |team| &**team);
+        let is_same = has_same_access && has_same_team && has_same_lifetime && has_same_uses;
         if is_same { Ok(()) } else { Err(Refusal::AccountExists { account: id.clone() }) }
     }
 

@@ -23,15 +23,15 @@ impl Entry<'_> {
 
         // Logs of earlier feature levels must replay to the same state.
         let counts_misses = self.has_feature_level(limits::MISSED_JOBS_LEVEL);
-        let has_free_workers = index.best_free.values().any(|class| queue.classes.contains(class))
-            && (!counts_misses || count(StateKind::Available) >= u64::from(wanted));
+        let has_free_match = index.best_free.values().any(|class| queue.classes.contains(class));
+        let has_too_few = counts_misses && count(StateKind::Available) < u64::from(wanted);
+        let lacks_workers = !has_free_match || has_too_few;
         let is_idle = count(StateKind::Busy) + count(StateKind::Cleaning) == 0;
 
         let (name, selector) = waiter.key.clone();
-        let more_workers_would_help = name.is_none()
-            && !queue.classes.is_empty()
-            && !pool.spec.placement.sharing.makes_way(&waiter.job_labels)
-            && !has_free_workers;
+        let is_preemptible = pool.spec.placement.sharing.makes_way(&waiter.job_labels);
+        let accepts_a_new_worker = name.is_none() && !queue.classes.is_empty();
+        let more_workers_would_help = lacks_workers && accepts_a_new_worker && !is_preemptible;
         if index.non_retired_count() > 0 && !more_workers_would_help {
             return;
         }

@@ -66,8 +66,9 @@ impl Entry<'_> {
         let every = limits::DIGEST_MARK_EVERY.0;
         let passes = before.0 / every < self.now().0 / every;
         let group = self.state.group();
-        let wanted = passes || revision.0.is_multiple_of(limits::DIGEST_MARK_REVISIONS);
-        if group.cluster.is_none() || !(wanted || (only_ticks && group.diverged.is_some())) {
+        let is_due = passes || revision.0.is_multiple_of(limits::DIGEST_MARK_REVISIONS);
+        let rechecks_divergence = only_ticks && group.diverged.is_some();
+        if group.cluster.is_none() || !(is_due || rechecks_divergence) {
             return false;
         }
         self.state.marks.put(revision, Mark::default());

@@ -178,11 +178,14 @@ impl<'a> Entry<'a> {
         });
 
         let from = left.kind();
-        let stays = kind == StateKind::Maintenance && from == StateKind::Maintenance;
-        // An operator action on a worker that stays in Maintenance keeps the stored evidence.
-        if (kind == StateKind::Maintenance || from == StateKind::Maintenance) && !(stays && detail.evidence.is_none()) {
-            let evidence = detail.evidence.as_ref().filter(|_| kind == StateKind::Maintenance);
-            self.state.cold.put_evidence(&mut self.state.pending, id, evidence);
+        match (from, kind, detail.evidence.as_ref()) {
+            // An operator action on a worker that stays in Maintenance keeps the stored evidence.
+            (StateKind::Maintenance, StateKind::Maintenance, None) => {}
+            (_, StateKind::Maintenance, evidence) => {
+                self.state.cold.put_evidence(&mut self.state.pending, id, evidence)
+            }
+            (StateKind::Maintenance, ..) => self.state.cold.put_evidence(&mut self.state.pending, id, None),
+            _ => {}
         }
 
         if kind == StateKind::Retired {

@@ -97,11 +97,9 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCrite
 /// Returns a failing evaluation if the pool waits for outside processes, and the agent has found some or has not looked.
 /// A user-written agent does not know the pool's directories, so it is exempt.
 fn outside_processes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
-    let is_required = criteria.spec.waits_for_processes()
-        && !criteria.spec.plan.folders.is_empty()
-        && criteria.stop_only.is_none()
-        && criteria.source != ReceiptSource::CustomAgent;
-    if !is_required {
+    let pool_waits = criteria.spec.waits_for_processes() && !criteria.spec.plan.folders.is_empty();
+    let is_exempt = criteria.stop_only.is_some() || criteria.source == ReceiptSource::CustomAgent;
+    if !pool_waits || is_exempt {
         return None;
     }
 
@@ -127,9 +125,11 @@ fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<
         return Some(ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed });
     }
 
-    let is_skipped = |step: &PlanStep| {
-        (criteria.stop_only.is_some() && step.kind != StepKind::Stop)
-            || (criteria.source == ReceiptSource::CustomAgent && !matches!(step.kind, StepKind::Hook | StepKind::Reset))
+    let is_custom = criteria.source == ReceiptSource::CustomAgent;
+    let is_skipped = |step: &PlanStep| match step.kind {
+        StepKind::Stop => is_custom,
+        StepKind::Hook | StepKind::Reset => criteria.stop_only.is_some(),
+        _ => is_custom || criteria.stop_only.is_some(),
     };
     let required = criteria
         .spec

@@ -44,9 +44,11 @@ impl Entry<'_> {
 
             let selectors = index.wait_queues.len();
             let matches = count_matches(index.wait_queues.iter());
-            if !self.has_queue_room(limits::WAITING_SELECTORS_PER_POOL_MAX, selectors, || own_queues().count())
-                || !self.has_queue_room(limits::WAITING_MATCHES_PER_POOL_MAX, matches, || count_matches(own_queues()))
-            {
+            let fits_selector =
+                self.has_queue_room(limits::WAITING_SELECTORS_PER_POOL_MAX, selectors, || own_queues().count());
+            let fits_matches =
+                self.has_queue_room(limits::WAITING_MATCHES_PER_POOL_MAX, matches, || count_matches(own_queues()));
+            if !(fits_selector && fits_matches) {
                 return queue_full(selectors);
             }
         }

@@ -300,7 +300,8 @@ impl Entry<'_> {
         }
         self.identify_restored_holder(id, epoch);
 
-        if interrupted || !sees_job || presence.epoch != Some(epoch) || presence.job != JobPresence::Lost {
+        let is_job_lost = sees_job && presence.epoch == Some(epoch) && presence.job == JobPresence::Lost;
+        if interrupted || !is_job_lost {
             return;
         }
         let deadline = self.state.change_worker(id, |worker| {

@@ -62,9 +62,9 @@ impl Agent {
     #[doc(hidden)]
     pub(crate) fn is_host_measured(&self, level: u32) -> bool {
         let asks_for_it = || self.capabilities.iter().any(|name| &**name == MEASURE_HOST_CAPABILITY);
-        level < limits::SCHEDULERS_LEVEL
-            || !self.is_lease_only()
-            || (level >= limits::MEASURED_HOST_LEVEL && !self.is_custom() && asks_for_it())
+        let is_exempt = level >= limits::SCHEDULERS_LEVEL && self.is_lease_only();
+        let may_opt_in = level >= limits::MEASURED_HOST_LEVEL && !self.is_custom();
+        !is_exempt || (may_opt_in && asks_for_it())
     }
 
     /// Returns `true` if this is a user-written agent that runs no commands and performs none of the built-in cleaning

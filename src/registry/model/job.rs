@@ -207,7 +207,8 @@ impl State {
         let is_match = |visit: &&Visit| visit.visitor.epoch == epoch && visit.visitor.secret == *secret;
         let visit = self.visits(worker).iter().find(is_match)?;
         let account = self.account(&visit.visitor.account)?;
-        let is_same = account.made.revision <= visit.began.revision;
-        (is_same && !account.has_expired(now) && !visit.has_ended(now)).then_some(visit)
+        let is_recreated = account.made.revision > visit.began.revision;
+        let has_expired = account.has_expired(now) || visit.has_ended(now);
+        if is_recreated || has_expired { None } else { Some(visit) }
     }
 }

@@ -123,9 +123,8 @@ impl Outlook {
         // For each selector, the workers that overdue jobs want, and the most that any one job wants.
         let mut urgent: BTreeMap<_, (u64, u64)> = BTreeMap::new();
         for ((party, key), line) in self.group_waiters_by_party(queue).0 {
-            if let Some((_, all)) = line.last().filter(|_| !party.makes_way && key.0.is_none())
-                && self.fitting.contains_key(key)
-            {
+            let is_counted = !party.makes_way && key.0.is_none() && self.fitting.contains_key(key);
+            if is_counted && let Some((_, all)) = line.last() {
                 demand.entry(key).and_modify(|known| *known = known.plus(*all)).or_insert(*all);
                 let (overdue, largest) = urgent.entry(key).or_default();
                 for (waiter, count) in line.iter().map(|(position, _)| &queue[*position]) {

@@ -175,10 +175,9 @@ impl State {
         let Some(row) = self.pool(pool) else { return false };
         let seen_at = self.controllers_seen.get(pool).copied().unwrap_or(row.created.at);
 
-        (row.spec.hosts.max > 0 || self.host_count(pool) > 0)
-            && self.feature_level() >= limits::HOST_STATUS_LEVEL
-            && seen_at + CONTROLLER_TIMEOUT < self.log_time()
-            && !self.fleet(pool).awaits_adoption
+        let needs_controller = row.spec.hosts.max > 0 || self.host_count(pool) > 0;
+        let is_tracked = self.feature_level() >= limits::HOST_STATUS_LEVEL && !self.fleet(pool).awaits_adoption;
+        needs_controller && is_tracked && seen_at + CONTROLLER_TIMEOUT < self.log_time()
     }
 
     /// Returns `true` if a job ran on a managed host that has been or is being deleted.

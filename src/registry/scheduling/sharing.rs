@@ -168,9 +168,8 @@ impl Sharing {
         let leaves_limit = |limit: &Limit| {
             limit.jobs.matches(before) && (!limit.jobs.matches(after) || leaves_group(limit.each.as_ref()))
         };
-        (self.makes_way(before) && !self.makes_way(after))
-            || leaves_group(self.share_by.as_ref())
-            || self.limits.iter().any(leaves_limit)
+        let escapes_preemption = self.makes_way(before) && !self.makes_way(after);
+        escapes_preemption || leaves_group(self.share_by.as_ref()) || self.limits.iter().any(leaves_limit)
     }
 
     pub(crate) fn party(&self, job_labels: &Labels) -> TeamJobGroup {

@@ -101,12 +101,11 @@ impl JobIndex {
     /// Finds up to `limit` ended jobs that may match `filter`, newest first. Each job is identified by the ID of the
     /// cleaning that followed it, and only IDs below `before` are searched.
     pub(super) fn find(&self, filter: EndedJobFilter<'_>, before: Token, limit: usize) -> Vec<Token> {
-        let [job, pool, team] = [filter.job, filter.pool, filter.team].map(|text| text.map(hash));
+        let wanted = [filter.job, filter.pool, filter.team].map(|text| text.map(hash));
         let matches = |summary: &JobSummary| {
-            job.is_none_or(|job| job == summary.job)
-                && pool.is_none_or(|pool| pool == summary.pool)
-                && team.is_none_or(|team| team == summary.team)
-                && (summary.failed || !filter.failed)
+            let mut fields = wanted.iter().zip([summary.job, summary.pool, summary.team]);
+            let has_wanted_fields = fields.all(|(wanted, found)| wanted.is_none_or(|wanted| wanted == found));
+            has_wanted_fields && (summary.failed || !filter.failed)
         };
         self.summaries
             .range(..before)

@@ -92,8 +92,8 @@ async fn probe_leader(node: &Node, term: u64) {
             // Any kind of failure counts, because a proxy in front of a dead process accepts connections and then
             // closes them. A replica that responds but does not lead has been restarted, and so has this one if it was
             // the leader.
-            let is_alive = leader != node.replica_id().0
-                && node.status_of(leader).await.is_ok_and(|status| status.role == "LEADER" || status.term > term);
+            let may_still_lead = |status: peer::StatusResponse| status.role == "LEADER" || status.term > term;
+            let is_alive = leader != node.replica_id().0 && node.status_of(leader).await.is_ok_and(may_still_lead);
             link.update(
                 |monitor, _| if is_alive { monitor.response_received(term) } else { monitor.probe_failed(term) },
             );

@@ -110,9 +110,8 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
         ));
     }
 
-    if !request.folder.is_empty()
-        && (request.folder.len() > limits::MAX_PATH_BYTES || !is_below(request.folder.as_bytes()))
-    {
+    let is_valid_folder = request.folder.len() <= limits::MAX_PATH_BYTES && is_below(request.folder.as_bytes());
+    if !request.folder.is_empty() && !is_valid_folder {
         violations.push(("folder", "must be a path relative to the working directory, without `..`".to_owned()));
     }
 
@@ -150,8 +149,9 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
 
 /// Validates the `command_bytes` and `copy` fields, which replace the plain command.
 fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
-    let is_bad = |word: &Vec<u8>| word.contains(&0);
-    if request.command_bytes.first().is_some_and(Vec::is_empty) || request.command_bytes.iter().any(is_bad) {
+    let has_nul = |word: &Vec<u8>| word.contains(&0);
+    let lacks_program = request.command_bytes.first().is_some_and(Vec::is_empty);
+    if lacks_program || request.command_bytes.iter().any(has_nul) {
         violations.push(("command_bytes", "must name a program, without NUL bytes".to_owned()));
     }
 
@@ -159,10 +159,10 @@ fn validate_copy(request: &ExecuteRequest, violations: &mut FieldViolations) {
     let Some(copy) = &request.copy else { return };
     match &copy.direction {
         None => violations.push(("copy", "must say in which direction to copy".to_owned())),
-        Some(Direction::Send(files)) if files.paths.is_empty() || files.paths.iter().any(is_bad) => {
+        Some(Direction::Send(files)) if files.paths.is_empty() || files.paths.iter().any(has_nul) => {
             violations.push(("copy.send.paths", "must have a path, and must not contain NUL bytes".to_owned()));
         }
-        Some(Direction::Receive(files)) if files.path.is_empty() || is_bad(&files.path) => {
+        Some(Direction::Receive(files)) if files.path.is_empty() || has_nul(&files.path) => {
             violations.push(("copy.receive.path", "must be a path without NUL bytes".to_owned()));
         }
         Some(Direction::Results(files))

@@ -197,11 +197,15 @@ impl Executions {
 /// Waits until a command has been executed or has failed to start, so that the client learns about a missing program
 /// before it detaches.
 pub(super) async fn wait_until_spawned(execution: &LeasePaths) {
+    let is_starting = async || match supervisor_record(execution) {
+        Ok(Some(record)) if record.main.is_none() => {
+            matches!(execution_state(execution).await, Ok(ExecutionState::Running { .. }))
+        }
+        _ => false,
+    };
+
     let began = Instant::now();
-    while began.elapsed() < limits::SPAWN_TIMEOUT
-        && supervisor_record(execution).is_ok_and(|record| record.is_some_and(|record| record.main.is_none()))
-        && matches!(execution_state(execution).await, Ok(ExecutionState::Running { .. }))
-    {
+    while began.elapsed() < limits::SPAWN_TIMEOUT && is_starting().await {
         tokio::time::sleep(limits::POLL_INTERVAL / 10).await;
     }
 }

@@ -20,7 +20,8 @@ impl LateOutput {
     pub(super) fn of(request: &Request<ExecuteRequest>) -> Self {
         let metadata = request.metadata();
         let ExecuteRequest { timeout, detach, copy, .. } = request.get_ref();
-        if metadata.contains_key(release::HEADER) || timeout.is_some() || detach.is_some() || copy.is_some() {
+        let is_plain_command = timeout.is_none() && detach.is_none() && copy.is_none();
+        if metadata.contains_key(release::HEADER) || !is_plain_command {
             Self::Wanted
         } else if release::is_unnamed_rust_client(metadata) {
             Self::Unknown

@@ -174,7 +174,8 @@ impl Executions {
                 // progress.
                 let is_this_visit = |known: &Arc<Visit>| std::ptr::eq(&**known, visit);
                 let is_held = visits.values().any(|known| is_this_visit(known) && Arc::strong_count(known) > 2);
-                if !(is_used || is_held || (visit.has_run.load(Ordering::Relaxed) && is_open())) {
+                let may_have_processes = visit.has_run.load(Ordering::Relaxed) && is_open();
+                if !(is_used || is_held || may_have_processes) {
                     // If the visit is presented again, it is verified again.
                     visits.retain(|_, known| !is_this_visit(known));
                     return;

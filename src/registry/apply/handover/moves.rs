@@ -62,15 +62,18 @@ impl Entry<'_> {
         for presence in &open.workers {
             let id = &presence.worker;
             let unknown_holder = || self.holder_from_before_restore(id).filter(|_| has_resources);
+            let may_have_unnamed_holder = || {
+                let had_holder_before_restore = unknown_holder().is_some_and(|it| it.stops_by > self.now());
+                has_unnamed_holder
+                    || annotations_of_unclaimed.contains(&presence.annotations)
+                    || had_holder_before_restore
+            };
             let is_successor = match named_resource(id) {
                 None => self.may_take_over_resource(open, presence, &moved.omitted),
                 // A named resource is normally tracked by its name. Guess only if it may have been leased before it got
                 // this name.
                 Some(resource) => {
-                    self.takes_named_resource(open, presence, resource, &moved.omitted)
-                        && (has_unnamed_holder
-                            || annotations_of_unclaimed.contains(&presence.annotations)
-                            || unknown_holder().is_some_and(|it| it.stops_by > self.now()))
+                    self.takes_named_resource(open, presence, resource, &moved.omitted) && may_have_unnamed_holder()
                 }
             };
 
@@ -170,7 +173,8 @@ impl Entry<'_> {
             let has_ended = matches!(worker.state, WorkerState::Retired { reason, .. } if !reason.allows_return());
             let has_successor = was_omitted(&worker.id) && worker.extensions().renamed_to.is_some();
             let is_unclaimed = !listed.contains(&worker.id) && !has_successor;
-            is_unclaimed && !has_ended && worker.resource().is_none() && !worker.annotations.is_empty()
+            let is_known_by_annotations = worker.resource().is_none() && !worker.annotations.is_empty();
+            is_unclaimed && is_known_by_annotations && !has_ended
         };
 
         let mut former_names = BTreeMap::<_, VecDeque<_>>::new();

@@ -62,7 +62,8 @@ pub(crate) fn job_left_residue(
             let finds = |kind: &StepKind| matches!(kind, StepKind::Ipc | StepKind::Sockets | StepKind::Baseline);
             let detects_residue = |planned: &PlanStep| planned.name == *step && finds(&planned.kind);
             let found = |seen: &StepView<'_>| *seen.name == **step && seen.left > 0;
-            plan.steps.iter().any(detects_residue) && receipt.is_some_and(|receipt| receipt.steps.iter().any(found))
+            let has_found_residue = receipt.iter().flat_map(|receipt| &receipt.steps).any(found);
+            has_found_residue && plan.steps.iter().any(detects_residue)
         }
         MaintenanceReason::CleaningTimedOut => false,
         MaintenanceReason::DeclaredBroken => true,

@@ -127,10 +127,9 @@ impl State {
     ///
     /// Out-of-memory kills are not among these, because their count stays until an operator resumes the worker.
     pub(crate) fn is_host_at_fault(&self, pool: &PoolId, cause: &MaintenanceReason) -> bool {
-        self.feature_level() >= HOST_THRESHOLDS_LEVEL
-            && cause.class() == ReasonClass::Host
-            && *cause != MaintenanceReason::OomKills
-            && self.pools.get(pool).is_some_and(|pool| pool.spec.maintenance.retries > 0)
+        let passes_by_itself = cause.class() == ReasonClass::Host && *cause != MaintenanceReason::OomKills;
+        let pool_retries = self.pools.get(pool).is_some_and(|pool| pool.spec.maintenance.retries > 0);
+        passes_by_itself && pool_retries && self.feature_level() >= HOST_THRESHOLDS_LEVEL
     }
 
     /// Returns the workers to retry immediately because the pool's current outage explains their failure. Otherwise

@@ -74,7 +74,8 @@ impl Obligations {
     /// Returns `true` if there is a declaration, or an order for more than a cordon.
     pub(crate) fn demands_more_than_cordon(&self) -> bool {
         let is_more = |record: &Obligation| !matches!(record.kind, ObligationKind::Cordon | ObligationKind::Drain);
-        self.declared.is_some() || !self.orders.is_empty() || self.records.iter().any(is_more)
+        let has_larger_order = !self.orders.is_empty() || self.records.iter().any(is_more);
+        self.declared.is_some() || has_larger_order
     }
 }
 
@@ -186,9 +187,9 @@ impl Worker {
     /// Returns `true` if the worker can store another record from this source. Only selections are refused, because
     /// there is no end to their number.
     pub(crate) fn has_room_for_record(&self, source: &Source) -> bool {
-        self.records().len() < limits::OBLIGATIONS_PER_WORKER_MAX
-            || !matches!(source, Source::Selection(_))
-            || self.records().iter().any(|record| record.source == *source)
+        let is_new_selection =
+            matches!(source, Source::Selection(_)) && self.records().iter().all(|it| it.source != *source);
+        !is_new_selection || self.records().len() < limits::OBLIGATIONS_PER_WORKER_MAX
     }
 
     /// Adds a record. Requires [`ORDER_SOURCES_LEVEL`](limits::ORDER_SOURCES_LEVEL).

@@ -179,7 +179,7 @@ impl State {
 fn update_preemptible_lease(share: &mut FairShareIndex, worker: &Worker, is_taken: bool) {
     let Some(lease) = worker.lease().filter(|_| share.sharing.make_way.is_some()) else { return };
     let leaving = worker.drain.is_some();
-    let is_preemptible =
-        worker.will_return_to_service() && !is_taken && (leaving || share.sharing.makes_way(&lease.job_labels));
+    let is_unclaimed = worker.will_return_to_service() && !is_taken;
+    let is_preemptible = is_unclaimed && (leaving || share.sharing.makes_way(&lease.job_labels));
     share.update_preemptible_lease(worker.class, lease.epoch, &worker.id.name, is_preemptible.then_some(leaving));
 }

@@ -231,11 +231,9 @@ impl LeaderMonitor {
     /// the case while the leader has no append stream open, because a leader that is shutting down closes its streams
     /// before its port.
     pub(super) fn needs_probe(&self, now: Instant) -> bool {
-        self.leader.as_ref().is_some_and(|leader| {
-            leader.open_streams == 0
-                || leader.probing_since.is_some()
-                || leader.probe_due_at.is_some_and(|due| due <= now)
-        })
+        let Some(leader) = &self.leader else { return false };
+        let is_due = leader.probe_due_at.is_some_and(|due| due <= now);
+        leader.open_streams == 0 || leader.probing_since.is_some() || is_due
     }
 
     /// Returns the leader's fault, or `None` if it seems healthy or no leader is being monitored.
@@ -267,8 +265,8 @@ impl LeaderMonitor {
     pub(super) fn suspects(&self, term: u64, now: Instant) -> bool {
         // The monitor may learn of a new term before the caller learns of the new leader.
         let Some(leader) = self.leader.as_ref().filter(|_| term == self.term) else { return term < self.term };
-        (leader.open_streams == 0 && !leader.has_responded)
-            || matches!(self.fault(now), Some(Fault::Crashed | Fault::Silent | Fault::Unreachable))
+        let lacks_contact = leader.open_streams == 0 && !leader.has_responded;
+        lacks_contact || matches!(self.fault(now), Some(Fault::Crashed | Fault::Silent | Fault::Unreachable))
     }
 
     /// Returns for how long the leader has left probes unanswered.

@@ -154,7 +154,8 @@ impl PoolSpec {
 impl CleaningPlan {
     /// Returns `true` if the plan has additional directories, and a cleaning can pass without emptying them.
     pub(super) fn neglects_folders(&self) -> bool {
-        !self.folders.is_empty() && !self.steps.iter().any(|step| step.kind == StepKind::Temp && step.from_attempt <= 1)
+        let always_empties_them = |step: &PlanStep| step.kind == StepKind::Temp && step.from_attempt <= 1;
+        !self.folders.is_empty() && !self.steps.iter().any(always_empties_them)
     }
 
     /// Returns the time that the probes can take, one after the other, if none of their tries fails.

@@ -111,7 +111,8 @@ pub(super) fn records_of_worker(worker: &Worker) -> Vec<Obligation> {
 
     // Levels before 7 did not store the order that retired a worker.
     let has_retired = matches!(worker.state, WorkerState::Retired { reason: RetiredReason::Operator, .. });
-    if has_retired && worker.cordon.is_some() && !records.iter().any(|it| it.kind == ObligationKind::Retirement) {
+    let lacks_order = records.iter().all(|it| it.kind != ObligationKind::Retirement);
+    if has_retired && lacks_order && worker.cordon.is_some() {
         records.push(Obligation::new(ObligationKind::Retirement, Source::Unknown, AuditInfo::blank(worker.entered.at)));
     }
 
