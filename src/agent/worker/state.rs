@@ -161,6 +161,7 @@ impl WorkerStateMachine {
 
     /// Processes an input at time `now` and returns the actions to perform.
     pub fn step(&mut self, now: Millis, input: Input) -> Vec<Action> {
+        let seen = self.facts.seen;
         let mut actions = Vec::new();
         match input {
             Input::SessionOpened { session, revision } => self.on_session_opened(session, revision),
@@ -182,7 +183,21 @@ impl WorkerStateMachine {
             }
         }
         self.reconcile(now, &mut actions);
+
+        debug_assert!(self.facts.seen >= seen, "the highest token went back");
+        self.debug_assert_invariants();
         actions
+    }
+
+    fn debug_assert_invariants(&self) {
+        let Facts { seen, epoch, .. } = self.facts;
+        if let Some(lease) = &self.open_lease {
+            debug_assert_eq!(self.run_state, CleaningRunState::Idle, "a lease is open during a cleaning run");
+            debug_assert_eq!((lease.epoch, lease.epoch), (epoch, seen), "an outdated lease is open");
+        }
+        if let CleaningRunState::Queued { run } | CleaningRunState::Running { run } = self.run_state {
+            debug_assert_eq!(run, seen, "an outdated cleaning run continues");
+        }
     }
 
     /// Returns `true` if an assignment belongs to the agent's current session, and its log `revision` is not from

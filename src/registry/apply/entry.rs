@@ -157,6 +157,8 @@ impl<'a> Entry<'a> {
         let (left, agent, session, elapsed) = self.state.change_worker(id, |worker| {
             let from = worker.state.kind();
             assert_eq!(next(from, step), Some(kind), "{id}: no step {step} from {from}");
+            debug_assert_may_enter(worker, &to);
+
             let same = from == StateKind::Cleaning && kind == StateKind::Cleaning;
             let since = worker.cleaning().filter(|_| same).map_or(worker.entered, |cleaning| cleaning.assigned);
             if !same {
@@ -267,5 +269,28 @@ impl Violations {
     /// Returns an `Invalid` refusal if there are any violations.
     pub(super) fn into_result(self) -> Result<(), Refusal> {
         if self.0.is_empty() { Ok(()) } else { Err(Refusal::Invalid { violations: self.0 }) }
+    }
+}
+
+/// Checks Remuda's guarantees for a worker that is about to enter the state `to`: each user gets a new fencing token,
+/// and a worker that was found clean since its last use.
+fn debug_assert_may_enter(worker: &Worker, to: &WorkerState) {
+    let id = &worker.id;
+    let is_clean =
+        || worker.closed.as_ref().is_some_and(|run| run.run == worker.token && run.verdict == Verdict::Clean);
+    match to {
+        WorkerState::Busy(lease) => {
+            debug_assert!(lease.epoch > worker.token, "{id} is leased with an old token");
+            debug_assert!(is_clean(), "{id} is leased without a clean receipt of its newest run");
+            debug_assert!(worker.cordon.is_none() && !worker.broken, "{id} is leased although it is out of service");
+        }
+        WorkerState::Available { .. } => {
+            debug_assert!(is_clean(), "{id} is offered without a clean receipt of its newest run");
+            debug_assert!(worker.session.is_some(), "{id} is offered without an agent");
+        }
+        WorkerState::Cleaning(cleaning) => {
+            debug_assert!(cleaning.run > worker.token, "{id} is cleaned with an old token")
+        }
+        _ => {}
     }
 }

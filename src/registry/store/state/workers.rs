@@ -19,7 +19,11 @@ impl State {
         let before = WorkerIndexKeys::from_worker(worker);
         // Most clusters have no shared pool.
         let counted = (!self.index.shares.is_empty()).then(|| LeaseSharingFields::from_worker(worker));
+        let token = worker.token;
         let result = change(worker);
+        debug_assert!(worker.token >= token, "the fencing token of {id} went back");
+        debug_assert!(worker.last_return <= worker.token, "the return of {id} is newer than its token");
+
         let after = WorkerIndexKeys::from_worker(worker);
         self.deadlines.set(slot, || id.clone(), deadline(worker).unwrap_or(LogTime::MAX), now);
         if let Some(counted) = counted {
