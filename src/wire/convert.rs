@@ -10,7 +10,6 @@
 
 pub mod account;
 pub mod agent;
-mod default_plan;
 pub mod event;
 pub mod failure_policy;
 pub mod folders;
@@ -25,14 +24,12 @@ pub mod needs;
 pub mod obligation;
 pub mod plan;
 pub mod pool;
-pub mod pool_settings;
 pub mod queue;
 pub mod request;
 pub mod returns;
 pub mod root;
 pub mod sharing;
-mod step_parameters;
-mod timeouts;
+pub(crate) mod step_parameters;
 pub mod worker;
 
 use std::collections::HashMap;
@@ -45,6 +42,11 @@ use remuda_registry::{Millis, SecretHash};
 use sha2::{Digest as _, Sha256};
 
 use crate::selector;
+
+/// Resolves the settings that a pool's owner has given into the settings in effect.
+pub mod pool_settings {
+    pub use crate::pool_settings::{Resolved, create, to_proto, update};
+}
 
 /// An alias for [`failure_policy`], kept for compatibility with release 0.1.0.
 pub mod fault {

@@ -1,8 +1,8 @@
 //! Remuda's public protocol: the generated protobuf code, and conversions to and from the registry's types.
 //!
 //! This crate converts between the two representations. It also parses selectors and resource names,
-//! so the registry deals only with syntax trees and IDs. It fills in the defaults of a pool, including its cleaning
-//! plan. It performs no I/O and reads no clocks.
+//! so the registry deals only with syntax trees and IDs. Its module `pool_settings` fills in the defaults of a pool,
+//! including its cleaning plan. It performs no I/O and reads no clocks.
 //!
 //! Messages gain fields and enums gain variants from one release to the next. Build a message with
 //! `..Default::default()`, and give every `match` on an enum a wildcard arm, so that your program keeps compiling.
@@ -21,6 +21,7 @@ pub mod mask;
 pub mod name;
 #[doc(hidden)]
 pub mod placeholders;
+mod pool_settings;
 pub mod reasons;
 #[doc(hidden)]
 pub mod redact;

@@ -41,7 +41,7 @@ pub(super) fn steps_from_proto(violations: &mut Violations, field: &str, steps: 
 
 /// Validates and converts one cleaning step, reporting violations under `field`. Returns `None` if the kind of step is
 /// unknown.
-pub(super) fn step_from_proto(violations: &mut Violations, field: &str, step: &v1::Step) -> Option<PlanStep> {
+pub(crate) fn step_from_proto(violations: &mut Violations, field: &str, step: &v1::Step) -> Option<PlanStep> {
     violations.require(
         is_valid_name(&step.name),
         format_args!("{field}.name"),
@@ -90,7 +90,7 @@ fn is_valid_name(name: &str) -> bool {
 }
 
 /// Converts cleaning steps to their protobuf form.
-pub(super) fn steps_to_proto(steps: &[PlanStep]) -> Vec<v1::Step> {
+pub(crate) fn steps_to_proto(steps: &[PlanStep]) -> Vec<v1::Step> {
     let out = |step: &PlanStep| {
         let (command, webhook, baseline) = step_parameters::parameters_to_proto(step);
         let name = step.name.to_string();

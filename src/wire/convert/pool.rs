@@ -13,13 +13,13 @@ use remuda_registry::{Command, Millis, PoolId};
 use serde::Serialize;
 
 use super::{
-    Violations, default_plan, duration, failure_policy, folders, health, host, limits, plan, pool_settings, root,
-    sharing, step_parameters, timeouts,
+    Violations, duration, failure_policy, folders, health, host, limits, plan, root, sharing, step_parameters,
 };
+use crate::pool_settings::{self, default_plan, timeouts};
 use crate::{mask, name, v1};
 
 /// The fully qualified protobuf name of the pool settings message.
-pub(super) const POOL_SPEC_MESSAGE: &str = "remuda.v1.PoolSpec";
+pub(crate) const POOL_SPEC_MESSAGE: &str = "remuda.v1.PoolSpec";
 
 /// Validates a `CreatePool` request, and returns the pool's ID, its settings and the actor who made the request. The
 /// settings are those of feature level 6. [`pool_settings::create`] resolves them for any level.
@@ -108,13 +108,13 @@ pub fn apply_pool_update(request: &v1::UpdatePoolRequest, current: &PoolSpec) ->
 }
 
 /// Returns the paths in a request's update mask. An empty set means that all fields are updated.
-pub(super) fn update_mask_paths(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
+pub(crate) fn update_mask_paths(request: &v1::UpdatePoolRequest) -> BTreeSet<String> {
     let paths: BTreeSet<String> = request.update_mask.iter().flat_map(|mask| mask.paths.iter().cloned()).collect();
     if paths.contains("*") { BTreeSet::new() } else { paths }
 }
 
 /// Validates and converts the settings of a pool in a cluster with this feature level.
-pub(super) fn pool_spec_from_proto(
+pub(crate) fn pool_spec_from_proto(
     violations: &mut Violations,
     field: &str,
     spec: &v1::PoolSpec,
@@ -201,7 +201,7 @@ pub(super) fn pool_spec_from_proto(
     made
 }
 
-pub(super) fn breaker_from_proto(violations: &mut Violations, settings: v1::BreakerSettings) -> BreakerRules {
+pub(crate) fn breaker_from_proto(violations: &mut Violations, settings: v1::BreakerSettings) -> BreakerRules {
     let default = BreakerRules::default();
     BreakerRules {
         share_permille: settings.share_permille.unwrap_or(default.share_permille),

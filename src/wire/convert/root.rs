@@ -55,7 +55,7 @@ pub fn root_source(settings: &v1::RootSettings) -> &str {
 
 /// Returns the timeout for building the template of jobs' root file systems, or the default if it is unset or out of
 /// range.
-pub(super) fn template_build_timeout(settings: &v1::RootSettings) -> Millis {
+pub(crate) fn template_build_timeout(settings: &v1::RootSettings) -> Millis {
     let requested = Violations::default().duration("", settings.timeout.as_ref());
     requested
         .filter(|time| (Millis::secs(1)..=MAX_TEMPLATE_BUILD_TIMEOUT).contains(time))
@@ -157,7 +157,7 @@ fn add_image_parameters(
 /// Clears the parts of a pool's `current` root file system settings that an update makes obsolete. `given` holds the
 /// update's values, and `mask` the fields that it changes. `root.from` and `root.image` are alternatives, so setting
 /// one clears the other. Clearing the one in use removes all root settings.
-pub(super) fn clear_replaced_source(
+pub(crate) fn clear_replaced_source(
     current: &mut Option<v1::RootSettings>,
     given: &v1::RootSettings,
     mask: &BTreeSet<String>,
@@ -178,7 +178,7 @@ pub(super) fn clear_replaced_source(
 /// Stores a pool's root file system settings (`parameters`) in its cleaning step of kind `root`. Records a violation
 /// unless `steps` has exactly one such step and it runs in every cleaning attempt. If `parameters` is `None`, there
 /// must be no such step.
-pub(super) fn set_root_step_parameters(
+pub(crate) fn set_root_step_parameters(
     violations: &mut Violations,
     steps: &mut [PlanStep],
     parameters: Option<BTreeMap<String, String>>,
@@ -196,7 +196,7 @@ pub(super) fn set_root_step_parameters(
 
 /// Returns the `root` settings stored in a cleaning plan, in protobuf form, or `None` if the pool does not give jobs a
 /// fresh root file system.
-pub(super) fn root_settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSettings> {
+pub(crate) fn root_settings_to_proto(plan: &CleaningPlan) -> Option<v1::RootSettings> {
     let parameters = plan.root()?;
     let text = |name: &str| parameters.get(name).map_or("", String::as_str);
     let list = |name: &str| serde_json::from_str(text(name)).unwrap_or_default();

@@ -36,7 +36,7 @@ const MAX_BASELINE_EXCEPTION_BYTES: usize = 256;
 /// Validates a cleaning step's command, webhook and baseline rules, each of which only some kinds of step allow.
 /// Returns the step's postcondition, and those fields as a map of parameters. The postcondition is `default_condition`
 /// unless the step calls a webhook.
-pub(super) fn parameters_from_proto(
+pub(crate) fn parameters_from_proto(
     violations: &mut Violations,
     field: &str,
     step: &v1::Step,
@@ -150,7 +150,7 @@ fn validate_baseline_rules(violations: &mut Violations, field: &str, rules: &v1:
 }
 
 /// Returns `true` if the step limits how much disk usage may grow.
-pub(super) fn limits_disk_growth(step: &remuda_registry::plan::PlanStep) -> bool {
+pub(crate) fn limits_disk_growth(step: &remuda_registry::plan::PlanStep) -> bool {
     [GROWTH_BYTES_PARAMETER, GROWTH_INODES_PARAMETER].iter().any(|name| step.parameters.contains_key(*name))
 }
 

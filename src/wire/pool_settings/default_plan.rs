@@ -16,14 +16,14 @@ use remuda_registry::Millis;
 use remuda_registry::plan::{CleaningPlan, PlanStep, StepKind};
 use remuda_registry::pool::{DerivedSteps, PoolSpec};
 
-use super::pool_settings::given;
-use super::{Violations, duration, plan, root, step_parameters, timeouts};
+use super::{given, timeouts};
+use crate::convert::{Violations, duration, plan, root, step_parameters};
 use crate::v1;
 use crate::v1::step::Kind;
 
 /// Builds the default list of cleaning steps, adding the steps for the `hooks`, `reset` and `baseline` settings in
 /// `settings`. The built-in steps get their final timeouts later, from [`timeouts`].
-pub(super) fn build_default_cleaning_steps(
+pub(crate) fn build_default_cleaning_steps(
     violations: &mut Violations,
     settings: &v1::CleaningSettings,
     root: Option<&v1::RootSettings>,
@@ -82,13 +82,13 @@ pub(super) fn build_default_cleaning_steps(
 
 /// Returns the default timeout of the cleaning step `root`. That step waits until the template of jobs' root file
 /// systems is built, and then tests it by creating one.
-pub(super) fn root_step_timeout(root: &v1::RootSettings) -> prost_types::Duration {
+pub(crate) fn root_step_timeout(root: &v1::RootSettings) -> prost_types::Duration {
     duration(root::template_build_timeout(root).plus(Millis::secs(5)))
 }
 
 /// Reconstructs the `hooks`, `reset` and `baseline` settings from which this pool's cleaning steps were generated.
 /// Returns `None` if the pool has a custom list of steps.
-pub(super) fn default_plan_settings_to_proto(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
+pub(crate) fn default_plan_settings_to_proto(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
     let settings = recover_settings(spec)?;
 
     let was_requested = given::stored(spec).is_some_and(|given| {
@@ -133,7 +133,7 @@ fn recover_settings(spec: &PoolSpec) -> Option<v1::CleaningSettings> {
 
 /// Returns `true` if `steps` are the `default` ones. Ignores the timeouts of the built-in steps. Also ignores the
 /// `temp` step that follows a reset in a pool with `cleaning.folders`.
-pub(super) fn matches_default_steps(steps: &[PlanStep], default: &[PlanStep]) -> bool {
+pub(crate) fn matches_default_steps(steps: &[PlanStep], default: &[PlanStep]) -> bool {
     let mut steps = steps.to_vec();
     steps.dedup_by(|step, previous| previous.kind == StepKind::Reset && step.kind == StepKind::Temp);
     timeouts::are_same_steps(&steps, default, DerivedSteps::BuiltIn)
@@ -141,7 +141,7 @@ pub(super) fn matches_default_steps(steps: &[PlanStep], default: &[PlanStep]) ->
 
 /// If `settings` lists the steps of the pool's `current` default plan, replaces them with the `hooks`, `reset` and
 /// `baseline` settings that generate them.
-pub(super) fn replace_steps_with_settings(current: &PoolSpec, settings: &mut v1::PoolSpec) {
+pub(crate) fn replace_steps_with_settings(current: &PoolSpec, settings: &mut v1::PoolSpec) {
     let Some(cleaning) = settings.cleaning.as_mut().filter(|cleaning| !cleaning.steps.is_empty()) else { return };
     let Some(recovered) = recover_settings(current) else { return };
 

@@ -10,8 +10,9 @@ use remuda_registry::limits::SETTINGS_LEVEL;
 use remuda_registry::plan::{Probe, StepKind};
 use remuda_registry::pool::{DerivedSteps, DerivedTimeouts, Policy, PoolSpec};
 
+use super::default_plan;
+use crate::convert::duration;
 use crate::convert::pool::{POOL_SPEC_MESSAGE, pool_spec_to_proto};
-use crate::convert::{default_plan, duration};
 use crate::{json, mask, v1};
 
 type ReadDuration = fn(&v1::PoolSpec) -> Option<Duration>;
@@ -33,17 +34,17 @@ pub(super) const DERIVED_DURATIONS: [(&str, ReadDuration); 9] = [
 const GROUPS: [&str; 7] = ["lease", "cleaning", "health", "maintenance", "retention", "hosts", "faults"];
 
 /// Records that `spec` was resolved from `settings`.
-pub(in crate::convert) fn store(settings: &v1::PoolSpec, spec: &mut PoolSpec) {
+pub(crate) fn store(settings: &v1::PoolSpec, spec: &mut PoolSpec) {
     spec.set_given_settings(Some(normalize(settings.clone()).encode_to_vec()));
 }
 
 /// Returns the settings that `spec` was resolved from, or `None` if it was saved below feature level 7.
-pub(in crate::convert) fn stored(spec: &PoolSpec) -> Option<v1::PoolSpec> {
+pub(crate) fn stored(spec: &PoolSpec) -> Option<v1::PoolSpec> {
     v1::PoolSpec::decode(spec.given_settings()?).ok()
 }
 
 /// Returns the cleaning steps that `settings` lists.
-pub(in crate::convert) fn steps(settings: &v1::PoolSpec) -> &[v1::Step] {
+pub(crate) fn steps(settings: &v1::PoolSpec) -> &[v1::Step] {
     settings.cleaning.as_ref().map_or(&[], |cleaning| &cleaning.steps)
 }
 

@@ -8,16 +8,18 @@
 //!   directories are not emptied.
 //! * A given value either takes effect or is named in a warning.
 
-pub(super) mod given;
+pub(crate) mod default_plan;
+pub(crate) mod given;
 mod older_clients;
+pub(crate) mod timeouts;
 
 use std::collections::BTreeSet;
 
 use remuda_registry::plan::StepKind;
 use remuda_registry::pool::{DerivedSteps, PoolSpec};
 
-use super::pool::{pool_spec_from_proto, pool_spec_to_proto, update_mask_paths};
-use super::{Violations, default_plan, root, timeouts};
+use crate::convert::pool::{pool_spec_from_proto, pool_spec_to_proto, update_mask_paths};
+use crate::convert::{Violations, root};
 use crate::v1;
 
 /// The settings that a request results in.
@@ -242,7 +244,7 @@ fn warnings(given: Option<&v1::PoolSpec>, spec: &PoolSpec) -> Vec<String> {
     }
     for (probe, effective) in given.health.iter().flat_map(|health| &health.probes).zip(&spec.plan.probes) {
         let setting = format!("health.probes: for `{}`, a period of", probe.name);
-        compare(&setting, probe.period, Some(super::duration(effective.period)));
+        compare(&setting, probe.period, Some(crate::convert::duration(effective.period)));
     }
 
     let steps = given::steps(given);

@@ -8,7 +8,7 @@ use remuda_registry::limits::EXTENSIONS_LEVEL;
 use remuda_registry::plan::{PlanStep, Probe, StepKind};
 use remuda_registry::pool::{DerivedSteps, DerivedTimeouts, PoolSpec, TimeoutConflict, bounds};
 
-use super::{Violations, pool_settings, step_parameters};
+use crate::convert::{Violations, step_parameters};
 use crate::v1;
 
 /// Fills in the timeouts in a pool's new settings (`spec`) that the client's request (`given`) left unset, deriving
@@ -16,7 +16,7 @@ use crate::v1;
 ///
 /// Releases before 0.4.0 accepted many contradictions between timeouts, so those only cause warnings. The others are
 /// recorded in `violations`.
-pub(super) fn derive_unset_timeouts(
+pub(crate) fn derive_unset_timeouts(
     violations: &mut Violations,
     given: &v1::PoolSpec,
     level: u32,
@@ -49,7 +49,7 @@ fn complete_plan(given: &v1::PoolSpec, unset: DerivedTimeouts, spec: &mut PoolSp
     let has_folders = !spec.plan.folders.is_empty();
     // The agent deletes a job's own directories in the background, unless it has to measure the disk afterward.
     let waits_for_deletion = spec.plan.steps.iter().any(step_parameters::limits_disk_growth);
-    let given_steps = pool_settings::given::steps(given);
+    let given_steps = super::given::steps(given);
 
     spec.complete_plan(unset, |step| {
         let is_set = given_steps.iter().any(|given| given.name == *step.name && given.timeout.is_some());
@@ -61,7 +61,7 @@ fn complete_plan(given: &v1::PoolSpec, unset: DerivedTimeouts, spec: &mut PoolSp
 
 /// Returns `true` if two lists of cleaning steps are equal, ignoring timeouts that are computed automatically.
 /// `derived` says which kinds of step have such a timeout.
-pub(super) fn are_same_steps(left: &[PlanStep], right: &[PlanStep], derived: DerivedSteps) -> bool {
+pub(crate) fn are_same_steps(left: &[PlanStep], right: &[PlanStep], derived: DerivedSteps) -> bool {
     let without_derived_timeout = |step: &PlanStep| {
         let is_derived = match derived {
             DerivedSteps::BuiltIn => !matches!(step.kind, StepKind::Hook | StepKind::Reset | StepKind::Root),
@@ -109,7 +109,7 @@ fn replace_exported_default_periods(given: &v1::PoolSpec, spec: &mut PoolSpec) {
 
 /// Returns `true` if `given` looks like an old export whose default probe period does not fit in `check_timeout`. Such
 /// an export spells out all defaults, including the probe period of releases before 0.4.0.
-pub(super) fn lists_legacy_periods(given: &v1::PoolSpec) -> bool {
+pub(crate) fn lists_legacy_periods(given: &v1::PoolSpec) -> bool {
     let Some(health) = &given.health else { return false };
     let millis = |time: Option<prost_types::Duration>| Violations::default().duration("", time.as_ref());
 
@@ -120,7 +120,7 @@ pub(super) fn lists_legacy_periods(given: &v1::PoolSpec) -> bool {
 }
 
 /// Formats a duration as a pool file would state it.
-pub(super) fn format_time(time: Millis) -> String {
+pub(crate) fn format_time(time: Millis) -> String {
     format!("{:?}", std::time::Duration::from_millis(time.0))
 }
 
