@@ -4,6 +4,7 @@
 //! of the protocol would print: camel case names, enums by name, 64-bit numbers as strings, and defaults omitted. The
 //! one exception is that empty lists are included, so that programs can iterate over them without checking first.
 
+mod cluster_tables;
 pub(crate) mod fleet_tables;
 pub(crate) mod formatting;
 pub(crate) mod handover;

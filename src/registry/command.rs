@@ -6,6 +6,8 @@
 //!
 //! Commands contain no secrets (only their SHA-256 hashes) and no randomness. The current time comes from the frame.
 
+mod operation;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -22,10 +24,12 @@ use crate::model::job::{LiveJob, Visitor};
 use crate::model::lease::{JobOutcome, Renewal};
 use crate::model::plan::EncodedReceipt;
 use crate::model::pool::PoolSpec;
-use crate::model::worker::{RunStage, TargetState};
+use crate::model::worker::RunStage;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::store::digest::Digest;
 use crate::time::Millis;
+
+pub use operation::Operation;
 
 /// A write to the registry, replicated through the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
@@ -555,86 +559,6 @@ pub struct RunProgress {
     pub session: SessionId,
     /// The stage that the cleaning run has reached, either `Queued` or `Started`.
     pub stage: RunStage,
-}
-
-/// An action that an operator performs on a worker.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Operation {
-    /// Excludes the worker from new leases.
-    Cordon,
-    /// Removes the cordon. This also ends a drain and cancels the state change that was to follow it.
-    Uncordon,
-    /// Cordons the worker and ends its lease at a deadline.
-    Drain {
-        /// The time until the lease is ended. Zero ends it immediately, as the `--now` flag requests.
-        within: Millis,
-        /// The state that the worker moves to afterward.
-        then: TargetState,
-    },
-    /// Moves the worker to Maintenance, after its current lease or cleaning if it has one.
-    Maintain {
-        /// Whether to end the current lease immediately.
-        now: bool,
-    },
-    /// Brings the worker back from Maintenance by cleaning it. On a Busy or Cleaning worker, cancels any state change
-    /// that an operator has scheduled.
-    Resume,
-    /// Retires the worker, after its current lease or cleaning if it has one.
-    Retire {
-        /// Whether to end the current lease immediately.
-        now: bool,
-    },
-    /// Allows another agent to register a worker with this name.
-    Release,
-    /// Preserves the worker for inspection: its job is stopped without a cleaning, and it moves to Maintenance with the
-    /// reason `Held`.
-    Hold {
-        /// Whether to end the current lease immediately.
-        now: bool,
-    },
-    /// Performs another operation only if a specific lease still holds the worker. Requires
-    /// [`LEASE_ORDERS_LEVEL`](crate::limits::LEASE_ORDERS_LEVEL).
-    OfLease {
-        /// The epoch (fencing token) of the lease that must hold the worker.
-        epoch: Token,
-        /// The operation to perform.
-        operation: Box<Operation>,
-    },
-    /// Retires the worker at its own agent's request, until that agent registers it again. Requires
-    /// [`DEPARTURES_LEVEL`](crate::limits::DEPARTURES_LEVEL).
-    Depart {
-        /// The agent's live session.
-        session: SessionId,
-        /// Whether to end the current lease immediately.
-        now: bool,
-    },
-    /// Confirms that the former lease holders of a worker have stopped using it, so that its cleaning need not wait for
-    /// them. Requires [`SCHEDULERS_LEVEL`](crate::limits::SCHEDULERS_LEVEL).
-    ConfirmStopped {
-        /// The deadline until which the operator saw the cleaning being delayed. The confirmation applies only to that
-        /// delay, or to any delay if this is `None`.
-        deadline: Option<crate::time::LogTime>,
-    },
-    /// Performs another operation, and says how its worker was chosen. Requires
-    /// [`ORDER_SOURCES_LEVEL`](crate::limits::ORDER_SOURCES_LEVEL).
-    WithSource {
-        /// The way in which the operator chose the worker.
-        source: crate::model::worker::Source,
-        /// The operation to perform.
-        operation: Box<Operation>,
-    },
-}
-
-impl Operation {
-    fn feature_level(&self) -> u32 {
-        match self {
-            Self::OfLease { operation, .. } => limits::LEASE_ORDERS_LEVEL.max(operation.feature_level()),
-            Self::WithSource { operation, .. } => limits::ORDER_SOURCES_LEVEL.max(operation.feature_level()),
-            Self::Depart { .. } => limits::DEPARTURES_LEVEL,
-            Self::ConfirmStopped { .. } => limits::SCHEDULERS_LEVEL,
-            _ => 0,
-        }
-    }
 }
 
 /// The table that a `Trim` command deletes rows from.

@@ -1,7 +1,6 @@
-//! Inspects the host's processes through /proc, and signals them safely despite pid reuse.
+//! Inspects the host's processes through /proc.
 //!
-//! A pid can be reused, but a pid together with its start time identifies one process until the next boot. To send a
-//! signal, we open a pidfd first and then compare the start time, so that a new process with the same pid is never hit.
+//! A pid can be reused, but a pid together with its start time identifies one process until the next boot.
 //!
 //! # Invariants
 //!
@@ -10,6 +9,8 @@
 //!
 //! `processes::boundary` decides which processes are a job's leftovers.
 
+mod kill;
+
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -17,9 +18,11 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{fs, io};
 
-use rustix::process::{PidfdFlags, Signal};
+use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
+pub use self::kill::signal;
+pub(crate) use self::kill::{kill_pid, kill_process_group, kill_process_tree, signal_group_of};
 use crate::os::listing::Listing;
 use crate::os::{kernel, listing};
 
@@ -315,78 +318,6 @@ fn is_writable(pid: Pid, fd: &str) -> bool {
     let Ok(info) = kernel::read_text(format!("/proc/{pid}/fdinfo/{fd}")) else { return false };
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
     flags.and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok()).is_some_and(|flags| flags & 0o3 != 0)
-}
-
-/// Sends a signal to this exact process. Returns `false` if it no longer exists. Set `use_pidfd` if the kernel supports
-/// pidfds.
-pub fn signal(id: Id, signal: Signal, use_pidfd: bool) -> io::Result<bool> {
-    let Some(pid) = rustix::process::Pid::from_raw(id.pid) else { return Ok(false) };
-    let handle = match use_pidfd.then(|| rustix::process::pidfd_open(pid, PidfdFlags::empty())) {
-        Some(Err(rustix::io::Errno::SRCH)) => return Ok(false),
-        // EINVAL means that the pid was reused for a thread that is not a group leader.
-        Some(Err(rustix::io::Errno::INVAL)) => return Ok(false),
-        Some(opened) => Some(opened?),
-        None => None,
-    };
-    // Compare the start time after opening, because the pidfd pins whichever process has the pid at that moment.
-    match read(id.pid)? {
-        Some(process) if process.id == id && !process.kernel => {}
-        Some(_) | None => return Ok(false),
-    }
-    let sent = match handle {
-        Some(handle) => rustix::process::pidfd_send_signal(handle, signal),
-        None => rustix::process::kill_process(pid, signal),
-    };
-    match sent {
-        Ok(()) => Ok(true),
-        Err(rustix::io::Errno::SRCH) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Kills a whole process group, including children that are being forked, since the kernel does not let a fork escape a
-/// group signal.
-///
-/// Use this only for the group of a process that was just seen and is to be killed, in a session that belongs to that
-/// process's lease.
-pub(crate) fn kill_process_group(group: Pid) {
-    // The kernel interprets group 1 as every process.
-    let is_other = group > 1 && group != self::group();
-    if let Some(other) = rustix::process::Pid::from_raw(group).filter(|_| is_other) {
-        let _ = rustix::process::kill_process_group(other, Signal::KILL);
-    }
-}
-
-/// Signals the process group of a child that has not been reaped, so its pid cannot have been reused. If the child has
-/// no group yet, as with a terminal command that has not started its session, only the child is signaled.
-pub(crate) fn signal_group_of(child: rustix::process::Pid, signal: Signal) {
-    if rustix::process::kill_process_group(child, signal) == Err(rustix::io::Errno::SRCH) {
-        let _ = rustix::process::kill_process(child, signal);
-    }
-}
-
-/// Kills `root` (unless it is this process), its descendants and their process groups.
-///
-/// `root` must have started its own session, as every job does. A child that was being forked may survive, so callers
-/// that need certainty must scan again.
-pub(crate) fn kill_process_tree(root: Id) -> io::Result<()> {
-    let all = all()?.processes;
-    let below = descendants(&all, &[root]);
-    let own = rustix::process::getpid().as_raw_nonzero().get();
-    let is_below = |process: &&Process| process.id == root || below.contains(&process.id);
-    for process in all.iter().filter(is_below).filter(|process| process.id.pid != own && process.is_alive()) {
-        kill_process_group(process.group);
-        // Usually the process has already died with its group.
-        let _ = signal(process.id, Signal::KILL, false);
-    }
-    Ok(())
-}
-
-/// Kills whichever process has this pid. Use this only for a pid just read from a boundary that is being emptied.
-pub(crate) fn kill_pid(pid: Pid) {
-    if let Some(pid) = rustix::process::Pid::from_raw(pid) {
-        let _ = rustix::process::kill_process(pid, Signal::KILL);
-    }
 }
 
 /// Returns `true` if an error from /proc means that the process is gone: ENOENT or, while it is exiting, ESRCH.

@@ -1,0 +1,119 @@
+//! Signals a supervisor's job, either for a client or after its timeout, and waits for its processes to end.
+
+use std::io;
+use std::time::Instant;
+
+use rustix::process::Signal;
+
+use super::{EndingJob, Supervisor, limits};
+use crate::os::process;
+use crate::os::process::Process;
+use crate::os::signals::{deliver_signal, signal_from_number};
+use crate::supervisor::claim::log_line;
+use crate::supervisor::deadlines::LateOutputTimer;
+use crate::supervisor::teardown::Teardown;
+
+impl Supervisor {
+    /// Signals the job if it has exceeded its timeout. Returns the time of the next signal, if one may be needed.
+    pub(super) fn enforce_timeout(&mut self, is_childless: bool) -> Option<Instant> {
+        let timer = self.timeout.as_mut()?;
+        // A shell dies from SIGTERM at once, but its children need the grace period to save their results.
+        if self.exited && (is_childless || !timer.is_in_grace_period()) {
+            return None;
+        }
+
+        let signal = timer.take_due_signal(Instant::now());
+        let deadline = timer.deadline();
+        if let Some(Err(error)) = signal.map(|signal| self.signal_all_processes(signal)) {
+            log_line(&format!("cannot signal the job after its timeout: {error}"));
+        }
+        if signal == Some(Signal::KILL) && self.ending.is_some() {
+            // The killed processes need a moment to close the output.
+            let timer = LateOutputTimer::start(self.output_bytes(), Instant::now());
+            self.ending = self.ending.take().map(|ending| EndingJob { timer, ..ending });
+            return None;
+        }
+        Some(deadline)
+    }
+
+    /// Sends a signal to every process of the job, including those that have left its process group. SIGTERM skips
+    /// those that have already been asked to end.
+    fn signal_all_processes(&self, signal: Signal) -> io::Result<()> {
+        let mut processes = self.job_processes()?;
+        if signal == Signal::TERM {
+            for earlier in [&self.folder, &self.lease].into_iter().filter_map(|it| Teardown::in_progress(it)) {
+                let participants = earlier.participants(&processes);
+                processes.retain(|process| !participants.contains(&process.id));
+            }
+            let recipients = processes.iter().map(|process| process.id).collect();
+            Teardown::begin(&self.folder, recipients, self.grace, false).save(&self.folder);
+        }
+
+        // Parents usually have lower ids. A shell that saw its child die first would start its next command.
+        processes.sort_unstable_by_key(|process| process.id.pid);
+        // A suspended process only handles the signal once it runs again.
+        let signals = processes.iter().flat_map(|process| [(process.id, signal), (process.id, Signal::CONT)]);
+        let results: Vec<_> = signals.map(|(id, signal)| process::signal(id, signal, false)).collect();
+        results.into_iter().try_for_each(|result| result.map(drop))
+    }
+
+    fn job_processes(&self) -> io::Result<Vec<Process>> {
+        let init = self.init.as_ref().map(|init| init.pid.as_raw_nonzero().get());
+        let mut processes = process::all()?.processes;
+        let descendants = process::descendants(&processes, &[process::own()?]);
+        processes.retain(|process| descendants.contains(&process.id) && Some(process.id.pid) != init);
+        Ok(processes)
+    }
+
+    /// Begins a teardown for the members of the job's process group, which are about to receive `signal`.
+    fn begin_teardown(&mut self, signal: Signal) {
+        // A shell starts background commands with SIGINT ignored. Those get their signal when the lease ends.
+        let needs_sigterm = |pid| process::ignores_signal(pid, signal) && !process::ignores_signal(pid, Signal::TERM);
+        let group = self.main_id.map(|main| main.pid);
+        let processes = self.job_processes().unwrap_or_default().into_iter();
+        let (recipients, others): (Vec<_>, Vec<_>) =
+            processes.partition(|it| Some(it.group) == group && it.state != b'T' && !needs_sigterm(it.id.pid));
+
+        let is_first = Teardown::in_progress(&self.folder).is_none();
+        let mut teardown =
+            Teardown::begin(&self.folder, recipients.iter().map(|it| it.id).collect(), self.grace, false);
+        if is_first {
+            teardown.leave_out(others.iter().map(|it| it.id));
+        }
+        // Many programs only reload their settings at SIGHUP, so it does not replace SIGTERM.
+        if signal != Signal::HUP {
+            teardown.save(&self.folder);
+        }
+        self.teardown = Some(teardown);
+    }
+
+    /// Delays the job's exit while a teardown outlasts the main process, which may only have been a wrapper. Returns
+    /// the time of the next check.
+    pub(super) fn wait_for_teardown(&self) -> Option<Instant> {
+        let teardown = self.teardown.as_ref().filter(|_| self.ending.is_some())?;
+        let is_running = !teardown.time_left().is_zero() && teardown.has_live_recipient();
+        is_running.then(|| Instant::now() + limits::TEARDOWN_POLL_INTERVAL)
+    }
+
+    /// Forwards a signal to the job. Once the main process has exited, SIGINT, SIGTERM, SIGHUP and SIGKILL end the wait
+    /// for the job's teardown and remaining output.
+    pub(super) fn forward_signal(&mut self, number: u8) {
+        match (signal_from_number(number), &mut self.ending) {
+            (Some(Signal::INT | Signal::TERM | Signal::HUP | Signal::KILL), Some(ending)) => {
+                ending.timer.expire(Instant::now());
+                self.teardown = None;
+            }
+            (Some(signal @ (Signal::INT | Signal::TERM | Signal::HUP)), None) if !self.exited => {
+                self.begin_teardown(signal);
+            }
+            _ => {}
+        }
+
+        if let Some(init) = &self.init {
+            init.signal(number);
+        }
+        if let Some(main) = self.main {
+            deliver_signal(main, number);
+        }
+    }
+}
