@@ -37,7 +37,9 @@ class Workspace:
     """The libraries of one commit. `exports` has their public items, under every path that a program can import."""
 
     def __init__(self, directory: Path) -> None:
-        self._crates = {file.stem: json.loads(file.read_bytes()) for file in sorted(directory.glob("*.json"))}
+        # The harness only shares code between this commit's tests, so its items are no promise.
+        files = sorted(file for file in directory.glob("*.json") if file.stem != "remuda_harness")
+        self._crates = {file.stem: json.loads(file.read_bytes()) for file in files}
         if not self._crates:
             raise SystemExit(f"error: {directory} has no output of rustdoc: delete it and try again")
 

@@ -4,6 +4,7 @@
 //!
 //! The crate does not depend on the product's code. It writes settings as text, so it can start earlier releases too.
 
+mod cancelled_calls;
 pub mod child;
 mod dev;
 mod directory;
@@ -19,6 +20,7 @@ mod replica_set;
 pub mod settings;
 pub mod wait;
 
+pub use cancelled_calls::responds_after_cancelled_calls;
 pub use dev::Dev;
 pub use directory::{Directory, log_tail};
 pub use failover::Fault;

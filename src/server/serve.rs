@@ -307,9 +307,6 @@ async fn handshake(acceptor: Acceptor, stream: TcpStream) -> Option<Connection> 
 }
 
 #[cfg(test)]
-pub(crate) mod cancelled_calls;
-
-#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -323,6 +320,6 @@ mod tests {
             let (stream, _) = listener.accept().await.unwrap();
             http2_builder(&JointTasks::default()).serve_connection(TokioIo::new(stream), service).into_owned().await
         });
-        assert!(cancelled_calls::responds_after_cancelled_calls(port).await, "the connection has ended");
+        assert!(remuda_testbed::responds_after_cancelled_calls(port).await, "the connection has ended");
     }
 }

@@ -1,6 +1,7 @@
 //! Property tests of the settings that pools store from feature level 7: what was given is kept and takes effect, or a
 //! warning names it.
 
+use remuda_harness::rng::Rng;
 use remuda_registry::Millis;
 use remuda_registry::limits::{EXTENSIONS_LEVEL, SETTINGS_LEVEL};
 use remuda_registry::plan::StepKind;
@@ -11,7 +12,6 @@ use remuda_wire::v1;
 
 use crate::pool_settings::draw;
 use crate::return_timeouts::millis;
-use crate::rng::Rng;
 
 const SEEDS: u64 = 400;
 

@@ -27,15 +27,9 @@ mod given_settings;
 mod guests;
 mod operators;
 mod pool_settings;
-#[allow(dead_code, reason = "the registry's tests use the rest")]
-#[path = "../../src/registry/tests/bench/receipt.rs"]
-mod receipt;
 mod record;
 mod recovery;
 mod return_timeouts;
-#[allow(dead_code, reason = "the registry's tests use the rest")]
-#[path = "../../src/registry/tests/bench/rng.rs"]
-mod rng;
 mod rules;
 mod sharing;
 mod watcher;

@@ -1,6 +1,7 @@
 //! Draws pool settings from a seed, as a user would write them: each is unset, at an end of its range, or in between.
 
 use prost_types::Duration;
+use remuda_harness::rng::Rng;
 use remuda_registry::Millis;
 use remuda_registry::failure_policy::BreakerRules;
 use remuda_registry::lease::Declaration;
@@ -10,7 +11,6 @@ use remuda_wire::v1;
 
 use crate::client;
 use crate::cluster::PROBE;
-use crate::rng::Rng;
 
 const SECOND: u64 = 1_000;
 const MINUTE: u64 = 60 * SECOND;

@@ -4,6 +4,8 @@
 //! the agent then takes as long as the user's own settings allow, in simulated time. It takes these times from the
 //! request and from the documented defaults, never from the derived values.
 
+use remuda_harness::receipt;
+use remuda_harness::rng::Rng;
 use remuda_registry::command::{Bootstrap, JobPresence, OpenSession, RunProgress, WorkerPresence};
 use remuda_registry::limits::FEATURE_LEVEL;
 use remuda_registry::pool::PoolSpec;
@@ -13,8 +15,6 @@ use remuda_wire::convert::{agent, duration, pool, pool_settings};
 use remuda_wire::v1;
 
 use crate::pool_settings::{accept, draw};
-use crate::receipt;
-use crate::rng::Rng;
 
 const SEEDS: u64 = 2_000;
 

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use remuda_harness::rng::Rng;
 use remuda_registry::{Digest, LogTime, WorkerId};
 use remuda_tests::guarantees::history::Answer;
 
@@ -20,7 +21,6 @@ use crate::cluster::{Cluster, ClusterCall, Heartbeat};
 use crate::faults::Faults;
 use crate::guests::GUESTS;
 use crate::record::Record;
-use crate::rng::Rng;
 use crate::rules::InjectedBug;
 use crate::watcher::Watcher;
 

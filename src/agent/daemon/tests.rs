@@ -14,9 +14,6 @@ use super::*;
 use crate::fake::{HostAgent, Rig, eventually};
 use crate::host::fixtures::launcher;
 
-#[path = "../../server/serve/cancelled_calls.rs"]
-mod cancelled_calls;
-
 const W1: &str = "pools/ci/workers/w-1";
 
 /// Starts a job that sleeps for a minute and handles signals normally. Returns its PID.
@@ -173,7 +170,7 @@ async fn cancelled_calls_do_not_close_the_connection() {
     let rig = Rig::new(1).await;
     let agent = rig.start_host_agent(&rig.config(&["w-1"])).await;
     let port = agent.endpoint.strip_prefix("http://").unwrap();
-    assert!(cancelled_calls::responds_after_cancelled_calls(port).await, "the connection has ended");
+    assert!(remuda_testbed::responds_after_cancelled_calls(port).await, "the connection has ended");
     agent.stop().await;
 }
 

@@ -3,13 +3,13 @@
 //!
 //! None of this code has any effect in a run without an injected bug.
 
+use remuda_harness::receipt;
 use remuda_registry::lease::JobOutcome;
 use remuda_registry::plan::{CleaningPlan, Receipt};
 use remuda_registry::{Command, Frame, Request, limits};
 use remuda_tests::guarantees::history::{Answer, Call, Effect};
 
 use super::Requester;
-use crate::receipt;
 use crate::rules::InjectedBug;
 use crate::world::{Origin, World};
 

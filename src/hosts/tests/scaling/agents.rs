@@ -1,5 +1,6 @@
 //! A model of the agents on the cloud's machines. Each has its machine's name as its ID.
 
+use remuda_harness::receipt;
 use remuda_registry::account::{Role, Scope};
 use remuda_registry::command::{JobPresence, NewAccount, OpenSession, Operation, WorkerPresence};
 use remuda_registry::selector::Labels;
@@ -8,7 +9,6 @@ use remuda_registry::{AccountId, AgentId, Command, SessionId, WorkerId};
 
 use crate::cloud::{Cloud, Instance};
 use crate::cluster::{Cluster, SECRET};
-use crate::receipt;
 use crate::scenario::{Damage, Fault, Scenario};
 use crate::world::Policy;
 

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use remuda_harness::rng::Rng;
 use remuda_hosts::{Listing, Machine, Status};
 use remuda_registry::Token;
 
 use crate::results::JobResult;
-use crate::rng::Rng;
 use crate::scenario::{Damage, Fault, Scenario};
 
 /// A machine that exists.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use remuda_harness::rng::Rng;
 use remuda_hosts::{Action, Drain, Listing, Machine, Reconciler};
 use remuda_registry::host::HostAction;
 use remuda_registry::limits::{HOST_FAILURES_LEVEL, HOST_STATUS_LEVEL};
@@ -13,7 +14,6 @@ use crate::agents::worker_labels;
 use crate::cloud::Cloud;
 use crate::cluster::Cluster;
 use crate::released;
-use crate::rng::Rng;
 use crate::scenario::{Fault, Scenario};
 use crate::world::Policy;
 

@@ -11,13 +11,8 @@ mod cluster;
 mod controller;
 mod jobs;
 mod operator;
-#[allow(dead_code)]
-#[path = "../../../registry/tests/bench/receipt.rs"]
-mod receipt;
 mod released;
 mod results;
-#[path = "../../../registry/tests/bench/rng.rs"]
-mod rng;
 mod scenario;
 mod week;
 mod world;

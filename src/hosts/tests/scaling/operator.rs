@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use remuda_harness::rng::Rng;
 use remuda_registry::command::Operation;
 use remuda_registry::host::{HostAction, HostState};
 use remuda_registry::worker::{StateKind, Worker};
@@ -10,7 +11,6 @@ use remuda_registry::{Command, WorkerId};
 
 use crate::cloud::Cloud;
 use crate::cluster::Cluster;
-use crate::rng::Rng;
 use crate::scenario::{Fault, Hold, Scenario};
 
 pub(crate) struct Investigation {

@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
+use remuda_harness::rng::Rng;
 use remuda_registry::Millis;
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::sharing::Limit;
 use remuda_wire::selector;
 
 use crate::results::{Fetch, UNCONFIRMED_GRACE};
-use crate::rng::Rng;
 
 pub(crate) const MINUTE: u64 = 60;
 pub(crate) const HOUR: u64 = 60 * MINUTE;

@@ -1,8 +1,8 @@
 //! A benchmark of what a simulated working week costs, and of how long its jobs wait.
 
+use remuda_harness::rng::Rng;
 use remuda_registry::Millis;
 
-use crate::rng::Rng;
 use crate::scenario::{HOUR, Job, MINUTE, Scenario};
 use crate::world::{Policy, World};
 

@@ -1,5 +1,6 @@
 //! Runs the parts of a simulation in steps.
 
+use remuda_harness::rng::Rng;
 use remuda_registry::limits::{FEATURE_LEVEL, HOST_STATUS_LEVEL, HOSTS_LEVEL};
 
 use crate::agents;
@@ -9,7 +10,6 @@ use crate::cluster::Cluster;
 use crate::controller::Controller;
 use crate::jobs::Jobs;
 use crate::operator::Operator;
-use crate::rng::Rng;
 use crate::scenario::Scenario;
 
 /// The releases of the controller and of the cluster.

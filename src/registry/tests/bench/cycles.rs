@@ -11,11 +11,10 @@
 //! The state's digest is printed at the end, so builds that did the same work print the same value.
 
 #[allow(dead_code, reason = "this benchmark uses only clean receipts")]
-mod receipt;
-
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use remuda_harness::receipt;
 use remuda_registry::command::{AcquireWorker, Bootstrap, JobPresence, OpenSession, WorkerPresence};
 use remuda_registry::lease::JobOutcome;
 use remuda_registry::limits::{FEATURE_LEVEL, FRAME_COMMANDS_MAX};

@@ -7,17 +7,10 @@
 //! * `-- cost` prints the memory used by 100,000 waiters, and the CPU time of a grant with those waiters and a million
 //!   workers.
 
-#![allow(dead_code, reason = "tests use other parts of the same files")]
-
-mod day;
-mod farm;
-mod receipt;
-mod rng;
-
 use std::time::Duration;
 
-use day::{HOUR, MIN};
-use farm::{Farm, Job, among, spec};
+use remuda_harness::day::{self, HOUR, MIN};
+use remuda_harness::farm::{Farm, Job, among, spec};
 use remuda_registry::limits::WAITERS_PER_POOL_MAX;
 use remuda_registry::sharing::{Limit, Sharing};
 use rustix::time::{ClockId, clock_gettime};
@@ -164,12 +157,13 @@ fn cost() {
 }
 
 mod cost {
+    use remuda_harness::receipt;
+    use remuda_harness::rng::Rng;
     use remuda_registry::lease::JobOutcome;
     use remuda_registry::limits::{WAIT_MAX, WAITERS_PER_POOL_MAX};
     use remuda_registry::{Command, Frame, Outcome, Request, Revision, SecretHash, WorkerId, apply};
 
-    use super::rng::Rng;
-    use super::{Farm, Job, cpu_time, receipt};
+    use super::{Farm, Job, cpu_time};
 
     const TEAMS: u64 = 1_000;
     /// The number of samples, whose median is reported.

@@ -6,6 +6,8 @@ mod new_cluster;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use remuda_harness::rng::Rng;
+use remuda_harness::{Bench, agent, is_cleaning, moved, receipt, session_of};
 use remuda_registry::account::{Role, Scope};
 use remuda_registry::agent::COMMANDS_CAPABILITY;
 use remuda_registry::command::{
@@ -25,8 +27,6 @@ use remuda_registry::{
     Request, RequestId, Revision, SecretHash, SessionId, Token, WaiterId, WorkerId, due,
 };
 
-use crate::bench::rng::Rng;
-use crate::bench::{Bench, agent, is_cleaning, moved, receipt, session_of};
 use crate::kinds;
 
 /// The number of agents, each with its own workers.

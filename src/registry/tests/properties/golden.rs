@@ -9,9 +9,9 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
+use remuda_harness::Content;
 use remuda_registry::{ReplicaId, State, limits};
 
-use crate::bench::Content;
 use crate::chaos::Chaos;
 use crate::kinds;
 

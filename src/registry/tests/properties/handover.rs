@@ -9,13 +9,12 @@ mod actions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use remuda_harness::Bench;
+use remuda_harness::rng::Rng;
 use remuda_registry::command::Bootstrap;
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::worker::WorkerState;
 use remuda_registry::{Command, LogTime, Millis, ReplicaId, Request, RequestId, State, Token, WorkerId, limits};
-
-use crate::bench::Bench;
-use crate::bench::rng::Rng;
 
 /// The number of seeds, unless `REMUDA_HANDOVER_SEEDS` sets another.
 const SEEDS: u64 = 120;

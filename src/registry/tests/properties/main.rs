@@ -4,8 +4,6 @@
 //! entry, the bench asserts that `check()` succeeds and that refusals changed nothing. The remaining properties are
 //! asserted here. A failure reports its seed, and `REMUDA_SEED=n` runs only that seed.
 
-#[path = "../bench/harness.rs"]
-mod bench;
 mod chaos;
 mod golden;
 mod handover;
@@ -13,8 +11,8 @@ mod kinds;
 mod obligations;
 mod sharing;
 
-use bench::Content;
 use chaos::Chaos;
+use remuda_harness::Content;
 use remuda_registry::limits::DUE_MAX;
 use remuda_registry::{Command, Request, State, due};
 

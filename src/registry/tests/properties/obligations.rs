@@ -9,13 +9,13 @@ mod ledger;
 
 use std::collections::BTreeSet;
 
+use remuda_harness::rng::Rng;
+use remuda_harness::{Bench, moved};
 use remuda_registry::command::{Bootstrap, Operation};
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::worker::{StateKind, Worker};
 use remuda_registry::{Command, Millis, Outcome, ReplicaId, Request, Token, WorkerId, limits};
 
-use crate::bench::rng::Rng;
-use crate::bench::{Bench, moved};
 use ledger::Ledger;
 
 /// The number of seeds, unless `REMUDA_OBLIGATION_SEEDS` sets another.

@@ -4,15 +4,14 @@
 
 mod random;
 
+use remuda_harness::day::{self, HOUR, MIN};
+use remuda_harness::farm::{Farm, Job, among, pool, spec};
 use remuda_registry::command::Operation;
 use remuda_registry::job::LiveJob;
 use remuda_registry::needs::NeedKind;
 use remuda_registry::selector::Selector;
 use remuda_registry::sharing::{Limit, Sharing};
 use remuda_registry::{Command, Millis, Refusal, WorkerId};
-
-use crate::bench::day::{self, HOUR, MIN};
-use crate::bench::farm::{Farm, Job, among, pool, spec};
 
 fn by_team() -> Sharing {
     Sharing { share_by: Some("team".into()), ..Sharing::default() }
@@ -105,7 +104,7 @@ fn team_with_fewer_workers_goes_first_until_equal() {
 fn one_team_is_served_as_without_share_by() {
     let starts = |sharing| {
         let mut farm = farm(sharing, &[("std", 3)]);
-        let mut rng = crate::bench::rng::Rng::new(1);
+        let mut rng = remuda_harness::rng::Rng::new(1);
         for _ in 0..60 {
             let priority = u32::try_from(rng.below(4)).expect("the number fits in the target type");
             farm.add(Job { priority, ..Job::of("web", rng.below(200), 10 + rng.below(30)) });

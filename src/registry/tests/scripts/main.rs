@@ -10,8 +10,6 @@
 //!   illegal pair is attempted and never occurs.
 //! * After each script, loading the state from its rows and replaying its log both give the same digest.
 
-#[path = "../bench/harness.rs"]
-mod bench;
 mod parse;
 mod script;
 

@@ -11,6 +11,7 @@ mod settings;
 use std::error::Error;
 use std::sync::Arc;
 
+use remuda_harness::session_of;
 use remuda_registry::command::{
     AcquireWorker, Bootstrap, JobPresence, OpenSession, Operation, RunProgress, TrimTable, WorkerPresence,
 };
@@ -24,7 +25,6 @@ use remuda_registry::{
     Revision, SecretHash, SessionId, Token, WaiterId, WorkerId,
 };
 
-use crate::bench::session_of;
 use crate::script::Script;
 
 use accounts::{account, remove_account};

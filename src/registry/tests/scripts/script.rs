@@ -6,11 +6,11 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use goldenscript::{Command as Line, Context, Runner};
+use remuda_harness::Bench;
 use remuda_registry::pool::PoolSpec;
 use remuda_registry::worker::Worker;
 use remuda_registry::{AccountId, Applied, Command, PoolId, Request, WorkerId, due};
 
-use crate::bench::Bench;
 use crate::parse::{self, Args};
 
 /// The state of a running script.

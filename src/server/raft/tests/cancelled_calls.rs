@@ -13,7 +13,6 @@ use crate::raft::net::service::Service;
 use crate::raft::node::NodeSlot;
 use crate::raft::start::serve;
 use crate::raft::types::{Identity, StoreId};
-use crate::serve::cancelled_calls;
 
 #[tokio::test]
 async fn cancelled_calls_do_not_close_the_connection() {
@@ -28,5 +27,5 @@ async fn cancelled_calls_do_not_close_the_connection() {
     let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());
     let (_stop, stopping) = mpsc::channel(1);
     tokio::spawn(serve(listener, Acceptor::default(), service, stopping));
-    assert!(cancelled_calls::responds_after_cancelled_calls(port).await, "the connection has ended");
+    assert!(remuda_testbed::responds_after_cancelled_calls(port).await, "the connection has ended");
 }

@@ -263,7 +263,7 @@ impl Chaos {
         let may_depart = self.bench.state.feature_level() >= limits::DEPARTURES_LEVEL;
         let operation = match operation {
             Operation::Retire { now } | Operation::Hold { now } if may_depart && self.rng.chance(400) => {
-                Operation::Depart { session: crate::bench::session_of(Some(&worker)), now }
+                Operation::Depart { session: remuda_harness::session_of(Some(&worker)), now }
             }
             other => other,
         };

@@ -1,6 +1,7 @@
 //! The random actions of holders, operators and the agent: everything that can end a lease or change a worker's
 //! identity.
 
+use remuda_harness::{agent, receipt};
 use remuda_registry::agent::COMMANDS_CAPABILITY;
 use remuda_registry::command::{
     AcquireWorker, JobPresence, OpenSession, Operation, ReturnJob, SessionDetails, WorkerDetails, WorkerPresence,
@@ -15,7 +16,6 @@ use remuda_registry::{
 };
 
 use super::{Checked, Naming, POOL, World};
-use crate::bench::{agent, receipt};
 
 const RESOURCES: u64 = 3;
 /// The number of worker names. It is small, so that names come back.

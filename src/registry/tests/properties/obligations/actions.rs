@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use remuda_harness::{agent, receipt};
 use remuda_registry::agent::COMMANDS_CAPABILITY;
 use remuda_registry::command::{
     AcquireWorker, JobPresence, OpenSession, Operation, ReturnJob, RunProgress, WorkerDetails, WorkerPresence,
@@ -16,7 +17,6 @@ use remuda_registry::{
 };
 
 use super::{Checked, LONG_TIME, POOL, RESOURCES, Resource, WorkerKind, World};
-use crate::bench::{agent, receipt};
 
 const SECRET: SecretHash = SecretHash([1; 32]);
 

@@ -7,12 +7,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use remuda_harness::rng::Rng;
 use remuda_registry::event::{Note, WaiterEnd};
 use remuda_registry::worker::{Step, TargetState};
 use remuda_registry::{Event, EventKind, State};
 
 use super::*;
-use crate::bench::rng::Rng;
 
 const KINDS: [(&str, u64); 3] = [("std", 4), ("gpu", 2), ("arm", 2)];
 const SECONDS: u64 = 900;

@@ -1,10 +1,10 @@
 //! Parses the `report` command of a script into a receipt with the requested faults.
 
+use remuda_harness::{receipt, session_of};
 use remuda_registry::plan::{CheckOutcome, CleaningPlan, Receipt, StepOutcome};
 use remuda_registry::{Command, SessionId, Token};
 
 use super::{Args, Parsed, worker};
-use crate::bench::{receipt, session_of};
 use crate::script::Script;
 
 /// Parses `report w1 [run=3] [session=1]`, followed by any of these:

@@ -9,13 +9,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-#[path = "layout/imports.rs"]
 mod imports;
 
 use imports::Imports;
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 18] = [
     ("remuda-registry", &[]),
     ("remuda-wire", &["remuda-registry"]),
     ("remuda-transport", &[]),
@@ -43,6 +42,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
         ],
     ),
     ("remuda-testbed", &[]),
+    ("remuda-harness", &["remuda-registry"]),
     ("remuda-tests", &["remuda-agent", "remuda-client", "remuda-registry", "remuda-testbed", "remuda-wire"]),
     ("remuda-bench", &["remuda-client", "remuda-measure", "remuda-testbed", "remuda-wire"]),
     ("remuda-demo", &["remuda-client", "remuda-testbed", "remuda-wire"]),
@@ -254,7 +254,7 @@ fn registry_uses_no_io_clocks_or_hash_order() {
 #[test]
 fn only_the_raft_module_uses_openraft() {
     let mut named = 0;
-    for source in sources().iter().filter(|source| *source != "tests/layout.rs") {
+    for source in sources().iter().filter(|source| *source != "tests/layout/main.rs") {
         let text = read(source);
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
         let names = code.filter(|line| line.contains("openraft::") || line.contains("openraft_")).count();

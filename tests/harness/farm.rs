@@ -19,7 +19,7 @@ use remuda_registry::{
     Revision, SecretHash, State, Token, WaiterId, WorkerId, apply, due,
 };
 
-use super::receipt;
+use crate::receipt;
 
 /// The interval between renewals of a lease, in seconds.
 const RENEW_INTERVAL_SECS: u64 = 10;
@@ -29,64 +29,64 @@ const SECRET: SecretHash = SecretHash([7; 32]);
 
 /// A simulated job and its history. All times are in seconds.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Job {
-    pub(crate) at: u64,
-    pub(crate) takes: u64,
-    pub(crate) labels: Labels,
-    pub(crate) selector: Selector,
-    pub(crate) name: Option<Arc<str>>,
-    pub(crate) priority: u32,
-    pub(crate) count: u32,
-    pub(crate) waiter: Option<WaiterId>,
+pub struct Job {
+    pub at: u64,
+    pub takes: u64,
+    pub labels: Labels,
+    pub selector: Selector,
+    pub name: Option<Arc<str>>,
+    pub priority: u32,
+    pub count: u32,
+    pub waiter: Option<WaiterId>,
     /// The times at which the job got its workers.
-    pub(crate) starts: Vec<u64>,
+    pub starts: Vec<u64>,
     /// The times at which the job was preempted.
-    pub(crate) made_way: Vec<u64>,
+    pub made_way: Vec<u64>,
     /// The wait that the registry estimated when the job arrived.
-    pub(crate) estimated_wait: Option<u64>,
+    pub estimated_wait: Option<u64>,
 }
 
 impl Job {
     /// Creates a team's job that needs one worker of any kind.
-    pub(crate) fn of(team: &str, at: u64, takes: u64) -> Self {
+    pub fn of(team: &str, at: u64, takes: u64) -> Self {
         Self { at, takes, labels: [("team".into(), team.into())].into(), count: 1, ..Self::default() }
     }
 
-    pub(crate) fn with(mut self, key: &str, value: &str) -> Self {
+    pub fn with(mut self, key: &str, value: &str) -> Self {
         self.labels.insert(key.into(), value.into());
         self
     }
 
     /// Restricts the job to workers of these kinds.
-    pub(crate) fn on(self, kinds: &[&str]) -> Self {
+    pub fn on(self, kinds: &[&str]) -> Self {
         Self { selector: among("kind", kinds), ..self }
     }
 
-    pub(crate) fn team(&self) -> &str {
+    pub fn team(&self) -> &str {
         self.labels.get("team").map_or("", |team| team)
     }
 
     /// Returns how long the job waited for its first grant, or `None` if it has had none.
-    pub(crate) fn waited(&self) -> Option<u64> {
+    pub fn waited(&self) -> Option<u64> {
         Some(self.starts.first()? - self.at)
     }
 }
 
 /// Builds the selector `key in (values)`.
-pub(crate) fn among(key: &str, values: &[&str]) -> Selector {
+pub fn among(key: &str, values: &[&str]) -> Selector {
     let condition = Condition::In(values.iter().map(|value| Arc::from(*value)).collect());
     Selector::new(vec![Requirement { key: key.into(), condition }])
 }
 
 /// Returns the settings of a pool with this sharing configuration and quarantine disabled.
-pub(crate) fn spec(sharing: Sharing) -> PoolSpec {
+pub fn spec(sharing: Sharing) -> PoolSpec {
     let mut spec = PoolSpec { priority_max: 1_000, ..PoolSpec::default() };
     spec.placement.sharing = sharing;
     spec.faults.worker_jobs = 0;
     spec
 }
 
-pub(crate) fn pool() -> PoolId {
+pub fn pool() -> PoolId {
     PoolId::from("ci")
 }
 
@@ -94,16 +94,16 @@ pub(crate) fn pool() -> PoolId {
 type Watch = dyn FnMut(&State, &[Event]);
 
 /// A simulation of the pool `ci`, with its jobs and its clock.
-pub(crate) struct Farm {
-    pub(crate) state: State,
-    pub(crate) now: u64,
+pub struct Farm {
+    pub state: State,
+    pub now: u64,
     /// All jobs. A job's ID is its index.
-    pub(crate) jobs: Vec<Job>,
-    pub(crate) watch: Box<Watch>,
+    pub jobs: Vec<Job>,
+    pub watch: Box<Watch>,
     /// Whether to record a wait estimate for each arriving job.
-    pub(crate) record_estimates: bool,
+    pub record_estimates: bool,
     /// The total worker-seconds for which workers were free while jobs waited.
-    pub(crate) free: u64,
+    pub free: u64,
     /// The scheduled actions, ordered by time.
     plan: BTreeSet<(u64, Action)>,
     kinds: Vec<(String, u64)>,
@@ -121,7 +121,7 @@ enum Action {
 impl Farm {
     /// Creates a pool with the given number of clean workers of each kind, named `KIND-NUMBER`. Each kind has its own
     /// agent and host, named after it.
-    pub(crate) fn new(spec: PoolSpec, kinds: &[(&str, u64)]) -> Self {
+    pub fn new(spec: PoolSpec, kinds: &[(&str, u64)]) -> Self {
         let mut farm = Self {
             state: State::new(),
             now: 0,
@@ -146,7 +146,7 @@ impl Farm {
     }
 
     /// Opens a session for the agent of `kind`, which reports its workers with the kind `label`.
-    pub(crate) fn connect(&mut self, kind: &str, label: &str) {
+    pub fn connect(&mut self, kind: &str, label: &str) {
         let count = self.kinds.iter().find(|(name, _)| name == kind).unwrap().1;
         let presence = |number| WorkerPresence {
             worker: WorkerId::new(pool(), format!("{kind}-{number}")),
@@ -171,18 +171,18 @@ impl Farm {
     }
 
     /// Schedules a job for its arrival time, or for the next second if that has passed. Returns the job's index.
-    pub(crate) fn add(&mut self, mut job: Job) -> usize {
+    pub fn add(&mut self, mut job: Job) -> usize {
         job.at = job.at.max(self.now + 1);
         self.plan.insert((job.at, Action::Acquire(self.jobs.len())));
         self.jobs.push(job);
         self.jobs.len() - 1
     }
 
-    pub(crate) fn set(&mut self, spec: PoolSpec) {
+    pub fn set(&mut self, spec: PoolSpec) {
         self.ok(Command::UpdatePool { pool: pool(), spec: Box::new(spec), etag: None, actor: "farm".into() });
     }
 
-    pub(crate) fn run_until(&mut self, end: u64) {
+    pub fn run_until(&mut self, end: u64) {
         while self.now < end {
             self.now += 1;
             let later = self.plan.split_off(&(self.now + 1, Action::Renew(WorkerId::new("", ""), Token(0))));
@@ -202,16 +202,16 @@ impl Farm {
         }
     }
 
-    pub(crate) fn ok(&mut self, command: Command) -> Outcome {
+    pub fn ok(&mut self, command: Command) -> Outcome {
         self.run(command).expect("the command is accepted")
     }
 
-    pub(crate) fn run(&mut self, command: Command) -> Result<Outcome, Refusal> {
+    pub fn run(&mut self, command: Command) -> Result<Outcome, Refusal> {
         self.entry(vec![command]).remove(0)
     }
 
     /// Builds the acquire command for a job.
-    pub(crate) fn acquire(&self, number: usize, wait: Millis) -> Command {
+    pub fn acquire(&self, number: usize, wait: Millis) -> Command {
         let Job { labels, selector, name, priority, count, .. } = self.jobs[number].clone();
         let job = number.to_string().into();
         let holder = "farm".into();
@@ -227,7 +227,7 @@ impl Farm {
     }
 
     /// Returns all waiters in queue order.
-    pub(crate) fn queue(&self) -> Vec<Wanting> {
+    pub fn queue(&self) -> Vec<Wanting> {
         let count = |job: &str| self.jobs[job.parse::<usize>().expect("a test job's name is a number")].count;
         let mut queue: Vec<_> =
             self.state.waiters().map(|waiter| (waiter.clone(), count(waiter.job.as_str()))).collect();
@@ -236,7 +236,7 @@ impl Farm {
     }
 
     /// Returns the queue status of those of `jobs` that are waiting.
-    pub(crate) fn standings(&self, jobs: &[usize]) -> Vec<(usize, Standing)> {
+    pub fn standings(&self, jobs: &[usize]) -> Vec<(usize, Standing)> {
         let queue = self.queue();
         let position =
             |job: &usize| Some((*job, queue.iter().position(|(it, _)| Some(it.id) == self.jobs[*job].waiter)?));
@@ -325,7 +325,7 @@ impl Farm {
 
     /// Returns the median and the longest wait of the selected jobs. A job that is still waiting counts with its wait
     /// so far.
-    pub(crate) fn waits(&self, of: impl Fn(&Job) -> bool) -> (u64, u64) {
+    pub fn waits(&self, of: impl Fn(&Job) -> bool) -> (u64, u64) {
         let waited = |job: &Job| job.waited().unwrap_or(self.now.saturating_sub(job.at));
         let mut waits: Vec<_> = self.jobs.iter().filter(|job| of(job)).map(waited).collect();
         waits.sort_unstable();
@@ -333,7 +333,7 @@ impl Farm {
     }
 
     /// Returns each team's share of the pool's worker time between `from` and `until`, in percent.
-    pub(crate) fn shares(&self, from: u64, until: u64) -> BTreeMap<&str, u64> {
+    pub fn shares(&self, from: u64, until: u64) -> BTreeMap<&str, u64> {
         let mut had = BTreeMap::<_, u64>::new();
         for job in &self.jobs {
             let ends = job.made_way.iter().map(|end| Some(*end)).chain([None]);

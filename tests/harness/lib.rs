@@ -1,4 +1,4 @@
-//! A test harness that applies commands one entry at a time and asserts invariants after each.
+//! A test harness that applies commands to the registry one entry at a time and asserts invariants after each.
 //!
 //! It maintains the durable storage that a replica would (the rows from `take_changes`) and reads workers back from
 //! there, so every test of the registry also tests what is written to disk.
@@ -12,12 +12,17 @@
 //!   as a tick would.
 //! * A frame survives encoding and decoding.
 
-#![allow(dead_code, reason = "each test target uses its own part")]
+#![allow(
+    missing_docs,
+    clippy::should_implement_trait,
+    clippy::new_without_default,
+    reason = "only tests use this crate"
+)]
 
-pub(crate) mod day;
-pub(crate) mod farm;
-pub(crate) mod receipt;
-pub(crate) mod rng;
+pub mod day;
+pub mod farm;
+pub mod receipt;
+pub mod rng;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +41,7 @@ const WALL_MS: u64 = 1_700_000_000_000;
 
 /// The payload of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Content {
+pub enum Content {
     /// An encoded frame.
     Frame(Vec<u8>),
     /// A membership change, with the new voters.
@@ -45,7 +50,7 @@ pub(crate) enum Content {
 
 impl Content {
     /// Applies the entry as a replica would.
-    pub(crate) fn apply(&self, state: &mut State, revision: u64, term: u64) -> Result<(), FrameError> {
+    pub fn apply(&self, state: &mut State, revision: u64, term: u64) -> Result<(), FrameError> {
         match self {
             Self::Frame(bytes) => drop(apply(state, Revision(revision), term, &Frame::decode(bytes)?)),
             Self::Membership(voters) => apply_membership(state, voters.clone()),
@@ -55,29 +60,29 @@ impl Content {
 }
 
 /// A state under test, with its durable storage, its log and a simulated clock.
-pub(crate) struct Bench {
-    pub(crate) state: State,
+pub struct Bench {
+    pub state: State,
     /// The simulated durable storage.
-    pub(crate) rows: BTreeMap<Vec<u8>, Vec<u8>>,
-    pub(crate) revision: u64,
-    pub(crate) term: u64,
-    pub(crate) now: u64,
+    pub rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub revision: u64,
+    pub term: u64,
+    pub now: u64,
     /// Whether the next frame reports that the leader's log clock has paused.
-    pub(crate) gap: bool,
+    pub gap: bool,
     /// Overrides the next frame's term and stamp, to simulate a stamp from another term.
-    pub(crate) stamp: Option<(u64, u64)>,
+    pub stamp: Option<(u64, u64)>,
     /// The revision, term and payload of every entry.
-    pub(crate) log: Vec<(u64, u64, Content)>,
+    pub log: Vec<(u64, u64, Content)>,
     /// The transitions that have happened.
-    pub(crate) taken: BTreeSet<(StateKind, Step)>,
+    pub taken: BTreeSet<(StateKind, Step)>,
     /// The transitions that a command targeted but that did not happen.
-    pub(crate) denied: BTreeSet<(StateKind, Step)>,
+    pub denied: BTreeSet<(StateKind, Step)>,
     /// Whether to record denied transitions.
-    pub(crate) record_denied: bool,
+    pub record_denied: bool,
 }
 
 impl Bench {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             state: State::new(),
             rows: BTreeMap::new(),
@@ -94,7 +99,7 @@ impl Bench {
     }
 
     /// Applies one entry with these requests and asserts the invariants.
-    pub(crate) fn entry(&mut self, requests: Vec<Request>) -> Applied {
+    pub fn entry(&mut self, requests: Vec<Request>) -> Applied {
         let (stamp_term, stamp) = self.stamp.take().unwrap_or((self.term, self.now));
         let frame = Frame {
             term: stamp_term,
@@ -127,7 +132,7 @@ impl Bench {
     }
 
     /// Applies a membership entry with these voters.
-    pub(crate) fn membership(&mut self, voters: impl IntoIterator<Item = u64>) {
+    pub fn membership(&mut self, voters: impl IntoIterator<Item = u64>) {
         let voters: BTreeSet<_> = voters.into_iter().map(ReplicaId).collect();
         self.revision += 1;
         self.log.push((self.revision, self.term, Content::Membership(voters.clone())));
@@ -137,7 +142,7 @@ impl Bench {
     }
 
     /// Restores a new cluster from the state, `since` after its last entry. The new cluster's log is empty.
-    pub(crate) fn renew(&mut self, since: Millis) {
+    pub fn renew(&mut self, since: Millis) {
         let id = ClusterId::from(format!("after-{}", self.revision));
         let wall_ms = self.state.group().wall_ms + since.0;
         let new = NewCluster { id, replica: ReplicaId(1), revision: Revision(self.revision), term: self.term, wall_ms };
@@ -150,13 +155,13 @@ impl Bench {
     }
 
     /// Applies one command without a mark.
-    pub(crate) fn one(&mut self, command: Command) -> (Result<Outcome, Refusal>, Vec<Event>) {
+    pub fn one(&mut self, command: Command) -> (Result<Outcome, Refusal>, Vec<Event>) {
         let mut applied = self.entry(vec![Request::unmarked(command)]);
         (applied.results.remove(0), applied.events)
     }
 
     /// Applies one command with a mark.
-    pub(crate) fn marked(&mut self, mark: RequestMark, command: Command) -> (Result<Outcome, Refusal>, Vec<Event>) {
+    pub fn marked(&mut self, mark: RequestMark, command: Command) -> (Result<Outcome, Refusal>, Vec<Event>) {
         let mut applied = self.entry(vec![Request { mark: Some(mark), command }]);
         (applied.results.remove(0), applied.events)
     }
@@ -187,27 +192,27 @@ impl Bench {
     }
 
     /// Returns all workers as read from durable storage.
-    pub(crate) fn workers(&self) -> BTreeMap<WorkerId, Worker> {
+    pub fn workers(&self) -> BTreeMap<WorkerId, Worker> {
         let range = self.rows.range(vec![Table::Worker as u8]..vec![Table::Worker as u8 + 1]);
         let decode = |value: &Vec<u8>| row::decode_worker(value).expect("a worker's row decodes");
         range.map(|(_, value)| decode(value)).map(|worker| (worker.id.clone(), worker)).collect()
     }
 
     /// Returns one worker as read from durable storage.
-    pub(crate) fn worker(&self, id: &WorkerId) -> Option<Worker> {
+    pub fn worker(&self, id: &WorkerId) -> Option<Worker> {
         let value = self.rows.get(&row::worker_key(id))?;
         Some(row::decode_worker(value).expect("a worker's row decodes"))
     }
 
     /// Returns the state that a restart would load.
-    pub(crate) fn reloaded(&self) -> State {
+    pub fn reloaded(&self) -> State {
         let rows = self.rows.iter().map(|(key, value)| (key.clone().into(), value.clone().into()));
         State::load(rows).expect("the rows of a state load")
     }
 
     /// Replays the whole log into a new state and returns it. Asserts that writing rows only every few entries gives
     /// the same storage.
-    pub(crate) fn replayed(&self) -> State {
+    pub fn replayed(&self) -> State {
         let mut state = State::new();
         let mut rows = BTreeMap::new();
         for (revision, term, content) in &self.log {
@@ -273,7 +278,7 @@ fn write(state: &mut State, copy: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> Vec<u8> {
 }
 
 /// Returns the worker transition in an event, if it has one.
-pub(crate) fn moved(event: &Event) -> Option<&WorkerMoved> {
+pub fn moved(event: &Event) -> Option<&WorkerMoved> {
     if let EventKind::Worker(moved) = &event.fact { Some(moved) } else { None }
 }
 
@@ -359,16 +364,16 @@ fn operation_steps(operation: &remuda_registry::command::Operation) -> &'static 
 }
 
 /// Returns the session that serves a worker, or a nonexistent session if there is none.
-pub(crate) fn session_of(worker: Option<&Worker>) -> SessionId {
+pub fn session_of(worker: Option<&Worker>) -> SessionId {
     worker.and_then(|worker| worker.session).unwrap_or(SessionId(0))
 }
 
 /// Returns `true` if the worker is Cleaning.
-pub(crate) fn is_cleaning(worker: &Worker) -> bool {
+pub fn is_cleaning(worker: &Worker) -> bool {
     matches!(worker.state, WorkerState::Cleaning(_))
 }
 
 /// Returns the ID of the agent with this number.
-pub(crate) fn agent(number: u64) -> AgentId {
+pub fn agent(number: u64) -> AgentId {
     AgentId::from(format!("a{number}"))
 }

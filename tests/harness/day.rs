@@ -13,12 +13,12 @@
 
 #![allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "times are drawn as floats")]
 
-use super::farm::{Farm, Job};
-use super::rng::Rng;
+use crate::farm::{Farm, Job};
+use crate::rng::Rng;
 
-pub(crate) const MIN: u64 = 60;
-pub(crate) const HOUR: u64 = 3_600;
-pub(crate) const WORKERS: [(&str, u64); 3] = [("std", 36), ("gpu", 4), ("arm", 10)];
+pub const MIN: u64 = 60;
+pub const HOUR: u64 = 3_600;
+pub const WORKERS: [(&str, u64); 3] = [("std", 36), ("gpu", 4), ("arm", 10)];
 const X86: &[&str] = &["std", "gpu"];
 const ANY: &[&str] = &["std", "gpu", "arm"];
 
@@ -28,12 +28,12 @@ fn unit(rng: &mut Rng) -> f64 {
 }
 
 /// Returns a job duration drawn from a log-normal distribution with this median.
-pub(crate) fn length(rng: &mut Rng, median: u64, spread: f64) -> u64 {
+pub fn length(rng: &mut Rng, median: u64, spread: f64) -> u64 {
     let normal = (-2.0 * unit(rng).ln()).sqrt() * (std::f64::consts::TAU * unit(rng)).cos();
     (((normal * spread).exp() * median as f64) as u64).max(15)
 }
 
-pub(crate) fn between(rng: &mut Rng, from: u64, until: u64) -> u64 {
+pub fn between(rng: &mut Rng, from: u64, until: u64) -> u64 {
     from + rng.below(until - from)
 }
 
@@ -45,7 +45,7 @@ fn pipeline_arrival(rng: &mut Rng, peaks: [u64; 2]) -> u64 {
     peaks[rng.index(2)] + (-unit(rng).ln() * (8 * MIN) as f64) as u64
 }
 
-pub(crate) fn jobs(seed: u64) -> Vec<Job> {
+pub fn jobs(seed: u64) -> Vec<Job> {
     let rng = &mut Rng::new(seed);
     let mut jobs = Vec::new();
     let mut add =
@@ -81,13 +81,13 @@ pub(crate) fn jobs(seed: u64) -> Vec<Job> {
 }
 
 /// Returns the median and the longest wait of a team's jobs that arrived between 8:00 and 19:00.
-pub(crate) fn waits(farm: &Farm, team: &str) -> (u64, u64) {
+pub fn waits(farm: &Farm, team: &str) -> (u64, u64) {
     farm.waits(|job| job.team() == team && (8 * HOUR..19 * HOUR).contains(&job.at))
 }
 
 /// Counts the selected jobs that waited for more than a minute, and how many of them got an initial estimate within a
 /// factor of two of their actual wait.
-pub(crate) fn estimate_accuracy(farm: &Farm, of: impl Fn(&Job) -> bool) -> (usize, usize) {
+pub fn estimate_accuracy(farm: &Farm, of: impl Fn(&Job) -> bool) -> (usize, usize) {
     let waited = farm.jobs.iter().filter(|job| of(job)).filter_map(|job| Some((job.waited()?, job.estimated_wait)));
     let long: Vec<_> = waited.filter(|(waited, _)| *waited > MIN).collect();
     let is_near = |(waited, estimated_wait): &&(u64, Option<u64>)| {

@@ -6,7 +6,7 @@ use remuda_registry::plan::{
 };
 
 /// Returns the receipt of a run in which every step, probe and measurement passed.
-pub(crate) fn clean(plan: &CleaningPlan, generation: u64) -> Receipt {
+pub fn clean(plan: &CleaningPlan, generation: u64) -> Receipt {
     let step = |name: &std::sync::Arc<str>| StepReceipt {
         name: name.clone(),
         outcome: StepOutcome::Done,
@@ -54,6 +54,6 @@ pub(crate) fn clean(plan: &CleaningPlan, generation: u64) -> Receipt {
 }
 
 /// Returns the named step of a receipt, so that a test can make it fail.
-pub(crate) fn step<'a>(receipt: &'a mut Receipt, name: &str) -> Option<&'a mut StepReceipt> {
+pub fn step<'a>(receipt: &'a mut Receipt, name: &str) -> Option<&'a mut StepReceipt> {
     receipt.steps.iter_mut().find(|step| &*step.name == name)
 }

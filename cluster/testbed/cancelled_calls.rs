@@ -17,7 +17,7 @@ const CANCEL_ERROR_CODE: &[u8] = &[0, 0, 0, 8];
 
 /// Sends many cancelled calls and then one more, and returns `true` if the server responds to the last. Everything is
 /// sent in one write, so the server sees the calls as cancelled however fast it is.
-pub(crate) async fn responds_after_cancelled_calls(port: impl ToSocketAddrs) -> bool {
+pub async fn responds_after_cancelled_calls(port: impl ToSocketAddrs) -> bool {
     let next = 2 * CANCELLED_CALL_COUNT + 1;
     let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     sent.extend(frame(SETTINGS_FRAME, 0, &[]));
