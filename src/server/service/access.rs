@@ -12,7 +12,7 @@ use remuda_wire::convert::account::{account_to_proto, create_account_from_proto,
 use remuda_wire::{name, reasons, v1};
 use tonic::Response;
 
-use super::call::call;
+use super::call::calls;
 use super::middleware::Deadline;
 use super::validate_read_options;
 use crate::access::{self, About};
@@ -160,20 +160,14 @@ impl v1::access_service_server::AccessService for AccessService {
         };
         service.replica.respond(answer.await)
     });
-    call!(
-        AccessService,
-        list_accounts,
-        v1::ListAccountsRequest,
-        v1::ListAccountsResponse,
-        |service, request, deadline| service.list_accounts(request, deadline)
-    );
+    calls!(AccessService, |service, request, deadline| {
+        list_accounts(ListAccountsRequest) -> ListAccountsResponse = service.list_accounts(request, deadline);
+        enrol_agent(EnrolAgentRequest) -> EnrolAgentResponse = service.enroll_agent(&request, deadline);
+    });
     method!(AccessService, remove_account, v1::RemoveAccountRequest, v1::RemoveAccountResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let removed = service.remove_account(request.get_ref(), deadline).await;
         let header = |revision| v1::RemoveAccountResponse { header: Some(service.replica.header(revision, false)) };
         service.replica.respond(removed.map(header))
-    });
-    call!(AccessService, enrol_agent, v1::EnrolAgentRequest, v1::EnrolAgentResponse, |service, request, deadline| {
-        service.enroll_agent(&request, deadline)
     });
 }

@@ -23,7 +23,7 @@ use remuda_wire::convert::{Violations, duration};
 use remuda_wire::{name, reasons, v1};
 use tonic::{Response, Status, Streaming};
 
-use super::call::call;
+use super::call::calls;
 use super::middleware::Deadline;
 use crate::access;
 use crate::failpoint;
@@ -294,8 +294,10 @@ type ReportRequests = Streaming<v1::StreamReportsRequest>;
 type ReportResponses = BoxStream<'static, Result<v1::StreamReportsResponse, Status>>;
 
 impl v1::agent_service_server::AgentService for AgentService {
-    call!(AgentService, open_session, v1::OpenSessionRequest, v1::OpenSessionResponse, |service, request, deadline| {
-        service.open_agent_session(request, deadline)
+    calls!(AgentService, |service, request, deadline| {
+        open_session(OpenSessionRequest) -> OpenSessionResponse = service.open_agent_session(request, deadline);
+        heartbeat(HeartbeatRequest) -> HeartbeatResponse = service.record_heartbeat(request, deadline);
+        report_cleaning(ReportCleaningRequest) -> ReportCleaningResponse = service.report(request, deadline);
     });
 
     type WatchAssignmentsStream = AssignmentResponses;
@@ -313,15 +315,6 @@ impl v1::agent_service_server::AgentService for AgentService {
         });
         Ok(Response::new(stream.boxed()))
     });
-    call!(AgentService, heartbeat, v1::HeartbeatRequest, v1::HeartbeatResponse, |service, request, deadline| service
-        .record_heartbeat(request, deadline));
-    call!(
-        AgentService,
-        report_cleaning,
-        v1::ReportCleaningRequest,
-        v1::ReportCleaningResponse,
-        |service, request, deadline| service.report(request, deadline)
-    );
 
     type StreamReportsStream = ReportResponses;
 

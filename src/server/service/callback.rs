@@ -14,7 +14,7 @@ use remuda_wire::reasons;
 use remuda_wire::v1::{self, AnswerCallbackRequest, AnswerCallbackResponse};
 use tonic::{Status, Streaming};
 
-use super::call::call;
+use super::call::calls;
 use super::middleware::Deadline;
 use super::relay::route::{AgentRoute, is_routable};
 use super::relay::{read_first_request, until_access_ends};
@@ -40,13 +40,9 @@ impl v1::callback_service_server::CallbackService for CallbackService {
         service.replica.respond(service.accept(request.into_inner(), deadline).await)
     });
 
-    call!(
-        CallbackService,
-        check_agent_route,
-        v1::CheckAgentRouteRequest,
-        v1::CheckAgentRouteResponse,
-        |service, request, deadline| service.check_route(request, deadline)
-    );
+    calls!(CallbackService, |service, request, deadline| {
+        check_agent_route(CheckAgentRouteRequest) -> CheckAgentRouteResponse = service.check_route(request, deadline);
+    });
 }
 
 impl CallbackService {

@@ -9,7 +9,7 @@ use remuda_wire::raft::v1::administer_response::Reply;
 use remuda_wire::{reasons, v1};
 use tonic::{Response, Status};
 
-use super::call::call;
+use super::call::calls;
 use super::leader_calls::{call_leader, unexpected_reply};
 use super::middleware::Deadline;
 use super::{backup, needs, status, upgrade};
@@ -57,8 +57,11 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
         v1::GetClusterStatusResponse,
         |service, _request| Ok(Response::new(status::complete_view(&service.replica).await))
     );
-    call!(ClusterService, list_needs, v1::ListNeedsRequest, v1::ListNeedsResponse, |service, request, deadline| {
-        needs::list_operator_problems(&service.replica, &request, deadline)
+    calls!(ClusterService, |service, request, deadline| {
+        list_needs(ListNeedsRequest) -> ListNeedsResponse =
+            needs::list_operator_problems(&service.replica, &request, deadline);
+        finish_upgrade(FinishUpgradeRequest) -> FinishUpgradeResponse =
+            upgrade::finish_upgrade(&service.replica, &request.without, deadline);
     });
     method!(ClusterService, get_time, v1::GetTimeRequest, v1::GetTimeResponse, |service, _request| {
         let replica = &service.replica;
@@ -73,13 +76,6 @@ impl v1::cluster_service_server::ClusterService for ClusterService {
         }))
     });
     leader_call!(transfer_leader, v1::TransferLeaderRequest, v1::TransferLeaderResponse, Transfer, to);
-    call!(
-        ClusterService,
-        finish_upgrade,
-        v1::FinishUpgradeRequest,
-        v1::FinishUpgradeResponse,
-        |service, request, deadline| upgrade::finish_upgrade(&service.replica, &request.without, deadline)
-    );
     leader_call!(add_replica, v1::AddReplicaRequest, v1::AddReplicaResponse, Add, peer_endpoints);
     leader_call!(remove_replica, v1::RemoveReplicaRequest, v1::RemoveReplicaResponse, Remove, id);
 

@@ -9,7 +9,7 @@ use remuda_wire::convert::Violations;
 use remuda_wire::{name, reasons, selector, v1};
 use tonic::{Response, Status};
 
-use super::call::call;
+use super::call::calls;
 use super::middleware::Deadline;
 use super::validate_read_options;
 use crate::access::{self, About};
@@ -140,7 +140,7 @@ impl v1::event_service_server::EventService for EventService {
         });
         Ok(Response::new(stream.boxed()))
     });
-    call!(EventService, list_events, v1::ListEventsRequest, v1::ListEventsResponse, |service, request, deadline| {
-        service.list(request, deadline)
+    calls!(EventService, |service, request, deadline| {
+        list_events(ListEventsRequest) -> ListEventsResponse = service.list(request, deadline);
     });
 }

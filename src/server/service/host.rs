@@ -13,7 +13,7 @@ use remuda_wire::convert::Violations;
 use remuda_wire::convert::host::{HostRequest, host_shape_from_proto, list_hosts_for_shape};
 use remuda_wire::{name, reasons, v1};
 
-use super::call::call;
+use super::call::calls;
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
@@ -120,40 +120,15 @@ impl HostService {
 }
 
 impl v1::host_service_server::HostService for HostService {
-    call!(HostService, list_hosts, v1::ListHostsRequest, v1::ListHostsResponse, |service, request, deadline| {
-        service.list(request, deadline)
+    calls!(HostService, |service, request, deadline| {
+        list_hosts(ListHostsRequest) -> ListHostsResponse = service.list(request, deadline);
+        add_host(AddHostRequest) -> AddHostResponse = service.add(request, deadline);
+        drain_host(DrainHostRequest) -> DrainHostResponse = service.drain(request, deadline);
+        remove_host(RemoveHostRequest) -> RemoveHostResponse =
+            async { Ok(v1::RemoveHostResponse { header: service.change(&request, deadline).await?.header }) };
+        report_provider(ReportProviderRequest) -> ReportProviderResponse =
+            async { Ok(v1::ReportProviderResponse { header: service.change(&request, deadline).await?.header }) };
+        adopt_hosts(AdoptHostsRequest) -> AdoptHostsResponse =
+            async { Ok(v1::AdoptHostsResponse { header: service.change(&request, deadline).await?.header }) };
     });
-    call!(HostService, add_host, v1::AddHostRequest, v1::AddHostResponse, |service, request, deadline| {
-        service.add(request, deadline)
-    });
-    call!(HostService, drain_host, v1::DrainHostRequest, v1::DrainHostResponse, |service, request, deadline| {
-        service.drain(request, deadline)
-    });
-    call!(
-        HostService,
-        remove_host,
-        v1::RemoveHostRequest,
-        v1::RemoveHostResponse,
-        |service, request, deadline| async {
-            Ok(v1::RemoveHostResponse { header: service.change(&request, deadline).await?.header })
-        }
-    );
-    call!(
-        HostService,
-        report_provider,
-        v1::ReportProviderRequest,
-        v1::ReportProviderResponse,
-        |service, request, deadline| async {
-            Ok(v1::ReportProviderResponse { header: service.change(&request, deadline).await?.header })
-        }
-    );
-    call!(
-        HostService,
-        adopt_hosts,
-        v1::AdoptHostsRequest,
-        v1::AdoptHostsResponse,
-        |service, request, deadline| async {
-            Ok(v1::AdoptHostsResponse { header: service.change(&request, deadline).await?.header })
-        }
-    );
 }

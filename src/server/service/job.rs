@@ -27,7 +27,7 @@ use remuda_wire::name::{self, Parent};
 use remuda_wire::token::AccessToken;
 use remuda_wire::{VISIT_PREFIX, reasons, selector, v1};
 
-use super::call::call;
+use super::call::calls;
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
@@ -54,41 +54,16 @@ impl JobService {
 }
 
 impl v1::job_service_server::JobService for JobService {
-    call!(JobService, get_job, v1::GetJobRequest, v1::GetJobResponse, |service, request, deadline| get(
-        &service.replica,
-        request,
-        deadline
-    ));
-    call!(
-        JobService,
-        list_ended_jobs,
-        v1::ListEndedJobsRequest,
-        v1::ListEndedJobsResponse,
-        |service, request, deadline| list(&service.replica, request, deadline)
-    );
-    call!(JobService, describe_job, v1::DescribeJobRequest, v1::DescribeJobResponse, |service, request, deadline| {
-        describe(&service.replica, request, deadline)
+    calls!(JobService, |service, request, deadline| {
+        get_job(GetJobRequest) -> GetJobResponse = get( &service.replica, request, deadline );
+        list_ended_jobs(ListEndedJobsRequest) -> ListEndedJobsResponse = list(&service.replica, request, deadline);
+        describe_job(DescribeJobRequest) -> DescribeJobResponse = describe(&service.replica, request, deadline);
+        stop_job(StopJobRequest) -> StopJobResponse = stop( &service.replica, request, deadline );
+        visit_job(VisitJobRequest) -> VisitJobResponse = visit( &service.replica, request, deadline );
+        check_visit(CheckVisitRequest) -> CheckVisitResponse = check_visit(&service.replica, request, deadline);
+        get_job_output(GetJobOutputRequest) -> GetJobOutputResponse =
+            output::read_job_from_agent(&service.replica, request, deadline);
     });
-    call!(JobService, stop_job, v1::StopJobRequest, v1::StopJobResponse, |service, request, deadline| stop(
-        &service.replica,
-        request,
-        deadline
-    ));
-    call!(JobService, visit_job, v1::VisitJobRequest, v1::VisitJobResponse, |service, request, deadline| visit(
-        &service.replica,
-        request,
-        deadline
-    ));
-    call!(JobService, check_visit, v1::CheckVisitRequest, v1::CheckVisitResponse, |service, request, deadline| {
-        check_visit(&service.replica, request, deadline)
-    });
-    call!(
-        JobService,
-        get_job_output,
-        v1::GetJobOutputRequest,
-        v1::GetJobOutputResponse,
-        |service, request, deadline| output::read_job_from_agent(&service.replica, request, deadline)
-    );
 }
 
 async fn get(replica: &Replica, request: v1::GetJobRequest, deadline: Instant) -> Result<v1::GetJobResponse, Failure> {

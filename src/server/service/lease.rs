@@ -25,7 +25,7 @@ use remuda_wire::convert::request::{build_registry_request, parse_request_id};
 use remuda_wire::{name, reasons, release, v1};
 use tonic::{Response, Status, Streaming};
 
-use super::call::call;
+use super::call::calls;
 use super::middleware::Deadline;
 use super::{returns, stream, validate_read_options};
 use crate::access::{self, About};
@@ -238,23 +238,16 @@ impl v1::lease_service_server::LeaseService for LeaseService {
         let is_old_client = release::is_unnamed_rust_client(request.metadata());
         service.replica.respond(service.acquire(request.into_inner(), is_old_client, deadline).await)
     });
-    call!(
-        LeaseService,
-        cancel_acquire,
-        v1::CancelAcquireRequest,
-        v1::CancelAcquireResponse,
-        |service, request, deadline| service.cancel(request, deadline)
-    );
-    call!(LeaseService, renew_leases, v1::RenewLeasesRequest, v1::RenewLeasesResponse, |service, request, deadline| {
-        service.renew(request, deadline)
+    calls!(LeaseService, |service, request, deadline| {
+        cancel_acquire(CancelAcquireRequest) -> CancelAcquireResponse = service.cancel(request, deadline);
+        renew_leases(RenewLeasesRequest) -> RenewLeasesResponse = service.renew(request, deadline);
+        return_worker(ReturnWorkerRequest) -> ReturnWorkerResponse = service.return_worker(request, deadline);
+        renew_job(RenewJobRequest) -> RenewJobResponse = by_job::renew(&service.replica, request, deadline);
+        get_lease(GetLeaseRequest) -> GetLeaseResponse = service.read_lease(request, deadline);
+        list_returns(ListReturnsRequest) -> ListReturnsResponse = returns::list(&service.replica, request, deadline);
+        get_request_outcome(GetRequestOutcomeRequest) -> GetRequestOutcomeResponse =
+            service.read_request_outcome(request, deadline);
     });
-    call!(
-        LeaseService,
-        return_worker,
-        v1::ReturnWorkerRequest,
-        v1::ReturnWorkerResponse,
-        |service, request, deadline| service.return_worker(request, deadline)
-    );
     method!(
         LeaseService,
         return_worker_to_pool,
@@ -265,9 +258,6 @@ impl v1::lease_service_server::LeaseService for LeaseService {
             service.replica.respond(by_job::return_worker(&service.replica, request.into_inner(), deadline).await)
         }
     );
-    call!(LeaseService, renew_job, v1::RenewJobRequest, v1::RenewJobResponse, |service, request, deadline| {
-        by_job::renew(&service.replica, request, deadline)
-    });
 
     type StreamCallsStream = CallResponses;
 
@@ -276,20 +266,8 @@ impl v1::lease_service_server::LeaseService for LeaseService {
             LeaseStreamHandler::new(service.replica.clone(), release::is_unnamed_rust_client(request.metadata()));
         Ok(Response::new(stream::serve(&service.replica, calls, request.into_inner())))
     });
-    call!(LeaseService, get_lease, v1::GetLeaseRequest, v1::GetLeaseResponse, |service, request, deadline| service
-        .read_lease(request, deadline));
     method!(LeaseService, get_return, v1::GetReturnRequest, v1::GetReturnResponse, |service, request| {
         let deadline = Deadline::of(&request, requested_wait_time(request.get_ref().wait.as_ref()));
         service.replica.respond(returns::get(&service.replica, request.into_inner(), deadline).await)
     });
-    call!(LeaseService, list_returns, v1::ListReturnsRequest, v1::ListReturnsResponse, |service, request, deadline| {
-        returns::list(&service.replica, request, deadline)
-    });
-    call!(
-        LeaseService,
-        get_request_outcome,
-        v1::GetRequestOutcomeRequest,
-        v1::GetRequestOutcomeResponse,
-        |service, request, deadline| service.read_request_outcome(request, deadline)
-    );
 }

@@ -22,7 +22,7 @@ use remuda_wire::convert::request::{build_registry_request, with_retry_metadata}
 use remuda_wire::convert::{Violations, duration, upper_snake_case};
 use remuda_wire::{name, reasons, release, v1};
 
-use super::call::call;
+use super::call::calls;
 use super::middleware::Deadline;
 use super::{job_keys, probes, queue, validate_read_options};
 use crate::access::{self, About};
@@ -408,8 +408,19 @@ fn pool_stats(state: &remuda_registry::State, pool: &PoolId) -> Option<v1::PoolS
 }
 
 impl v1::pool_service_server::PoolService for PoolService {
-    call!(PoolService, create_pool, v1::CreatePoolRequest, v1::CreatePoolResponse, |service, request, deadline| {
-        service.create(request, deadline)
+    calls!(PoolService, |service, request, deadline| {
+        create_pool(CreatePoolRequest) -> CreatePoolResponse = service.create(request, deadline);
+        list_pools(ListPoolsRequest) -> ListPoolsResponse = service.list(request, deadline);
+        delete_pool(DeletePoolRequest) -> DeletePoolResponse = service.delete(request, deadline);
+        get_pool_stats(GetPoolStatsRequest) -> GetPoolStatsResponse = service.stats(request, deadline);
+        list_waiters(ListWaitersRequest) -> ListWaitersResponse =
+            queue::list_waiting_acquires(&service.replica, &request, deadline);
+        list_pool_minutes(ListPoolMinutesRequest) -> ListPoolMinutesResponse =
+            list_minutes(&service.replica, &request, deadline);
+        list_job_keys(ListJobKeysRequest) -> ListJobKeysResponse = job_keys::list(&service.replica, request, deadline);
+        resume_probe(ResumeProbeRequest) -> ResumeProbeResponse = probes::resume(&service.replica, request, deadline);
+        unfence_job_key(UnfenceJobKeyRequest) -> UnfenceJobKeyResponse =
+            job_keys::unfence(&service.replica, request, deadline);
     });
     method!(PoolService, get_pool, v1::GetPoolRequest, v1::GetPoolResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
@@ -422,45 +433,10 @@ impl v1::pool_service_server::PoolService for PoolService {
         };
         service.replica.respond(answer.await)
     });
-    call!(PoolService, list_pools, v1::ListPoolsRequest, v1::ListPoolsResponse, |service, request, deadline| service
-        .list(request, deadline));
     method!(PoolService, update_pool, v1::UpdatePoolRequest, v1::UpdatePoolResponse, |service, request| {
         let deadline = Deadline::of(&request, Duration::ZERO);
         let (metadata, _, request) = request.into_parts();
         let release = metadata.get(release::HEADER).and_then(|release| release.to_str().ok());
         service.replica.respond(service.update(request, release, deadline).await)
     });
-    call!(PoolService, delete_pool, v1::DeletePoolRequest, v1::DeletePoolResponse, |service, request, deadline| {
-        service.delete(request, deadline)
-    });
-    call!(
-        PoolService,
-        get_pool_stats,
-        v1::GetPoolStatsRequest,
-        v1::GetPoolStatsResponse,
-        |service, request, deadline| service.stats(request, deadline)
-    );
-    call!(PoolService, list_waiters, v1::ListWaitersRequest, v1::ListWaitersResponse, |service, request, deadline| {
-        queue::list_waiting_acquires(&service.replica, &request, deadline)
-    });
-    call!(
-        PoolService,
-        list_pool_minutes,
-        v1::ListPoolMinutesRequest,
-        v1::ListPoolMinutesResponse,
-        |service, request, deadline| list_minutes(&service.replica, &request, deadline)
-    );
-    call!(PoolService, list_job_keys, v1::ListJobKeysRequest, v1::ListJobKeysResponse, |service, request, deadline| {
-        job_keys::list(&service.replica, request, deadline)
-    });
-    call!(PoolService, resume_probe, v1::ResumeProbeRequest, v1::ResumeProbeResponse, |service, request, deadline| {
-        probes::resume(&service.replica, request, deadline)
-    });
-    call!(
-        PoolService,
-        unfence_job_key,
-        v1::UnfenceJobKeyRequest,
-        v1::UnfenceJobKeyResponse,
-        |service, request, deadline| job_keys::unfence(&service.replica, request, deadline)
-    );
 }

@@ -17,7 +17,7 @@ use remuda_wire::mask::{ReadMask, is_path};
 use remuda_wire::{name, selector, v1};
 use tonic::Response;
 
-use super::call::call;
+use super::call::calls;
 use super::middleware::Deadline;
 use super::{history, validate_read_options};
 use crate::access::About;
@@ -210,22 +210,12 @@ macro_rules! operation {
 }
 
 impl v1::worker_service_server::WorkerService for WorkerService {
-    call!(WorkerService, get_worker, v1::GetWorkerRequest, v1::GetWorkerResponse, |service, request, deadline| service
-        .get(request, deadline));
-    call!(
-        WorkerService,
-        list_workers,
-        v1::ListWorkersRequest,
-        v1::ListWorkersResponse,
-        |service, request, deadline| service.list(request, deadline)
-    );
-    call!(
-        WorkerService,
-        get_worker_history,
-        v1::GetWorkerHistoryRequest,
-        v1::GetWorkerHistoryResponse,
-        |service, request, deadline| history::read_state_history(&service.replica, &request, deadline)
-    );
+    calls!(WorkerService, |service, request, deadline| {
+        get_worker(GetWorkerRequest) -> GetWorkerResponse = service.get(request, deadline);
+        list_workers(ListWorkersRequest) -> ListWorkersResponse = service.list(request, deadline);
+        get_worker_history(GetWorkerHistoryRequest) -> GetWorkerHistoryResponse =
+            history::read_state_history(&service.replica, &request, deadline);
+    });
 
     operation!(cordon_worker, "CordonWorker", CordonWorkerRequest, CordonWorkerResponse {}, |service, request| {
         service.add_source(command!(request, Operation::Cordon), request.source.as_ref())
