@@ -14,6 +14,7 @@ pub mod files;
 pub mod hidden;
 #[cfg(target_os = "linux")]
 pub mod in_place;
+pub mod io_errors;
 pub mod labels;
 pub mod locked_file;
 pub mod log;

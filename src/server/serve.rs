@@ -15,6 +15,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
+use remuda_daemon::io_errors::ignore_not_found;
 use remuda_transport::{Acceptor, CANCELLED_CALLS, CoalescedWrites, Connection, JointTasks};
 use remuda_wire::FILE_DESCRIPTOR_SET;
 use remuda_wire::v1::access_service_server::AccessServiceServer;
@@ -286,10 +287,7 @@ pub fn bind_socket(data_dir: &Path) -> io::Result<UnixListener> {
     let directory = File::open(data_dir)?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd()));
     // Remove a stale socket that a killed process may have left behind.
-    match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    ignore_not_found(std::fs::remove_file(&path))?;
     let socket = UnixListener::bind(&path)?;
     std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
     Ok(socket)

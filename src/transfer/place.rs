@@ -22,6 +22,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::files::behind_links;
+use remuda_daemon::io_errors::if_present;
 use rustix::fs::Mode;
 
 use super::stage::grant_owner_access;
@@ -172,10 +173,7 @@ impl<'a> StagedFileMover<'a> {
 
     fn move_entry(&self, from: &Path, to: &Path) -> io::Result<Option<PlacementStep>> {
         let new = fs::symlink_metadata(from)?;
-        let old = match fs::symlink_metadata(to) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return move_replacing(from, to, &new),
-            old => old?,
-        };
+        let Some(old) = if_present(fs::symlink_metadata(to))? else { return move_replacing(from, to, &new) };
 
         if old.is_symlink() && !new.is_symlink() {
             let real = behind_links(to)?

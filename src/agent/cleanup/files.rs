@@ -25,6 +25,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use remuda_daemon::io_errors::with_context;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
@@ -73,7 +74,7 @@ pub(crate) fn remove_lease_directories(
     let openat2 = worker_paths.host().capabilities().openat2;
     for (directory, original) in baseline::recorded_directory_attributes(worker_paths, &[])? {
         attributes::restore_attributes(&directory, &original, openat2, &mut tally.evidence)
-            .map_err(|error| add_path_to_error(&directory, error))?;
+            .map_err(|error| with_context(directory.display(), error))?;
     }
     let mut removal = LeaseFileRemoval::begin(worker_paths, run_token, control, wait)?;
     let is_unexpected = |name: &CStr| !AGENT_CREATED_ENTRIES.contains(&name.to_bytes());
@@ -129,12 +130,13 @@ fn empty_directory(
 
     let restore = |tally: &mut StepTally| match original {
         Some(original) => attributes::restore_attributes(directory, original, openat2, &mut tally.evidence)
-            .map_err(|error| add_path_to_error(directory, error)),
+            .map_err(|error| with_context(directory.display(), error)),
         None => Ok(()),
     };
     restore(tally)?;
 
-    let open_top = || open::open_directory(directory, openat2).map_err(|error| add_path_to_error(directory, error));
+    let open_top =
+        || open::open_directory(directory, openat2).map_err(|error| with_context(directory.display(), error));
     let Some(top) = open_top()? else { return Ok(()) };
     let below = mounted.into_iter().map(|mount| mount.point).filter(|point| point != directory);
     let kept: Vec<PathBuf> = below.filter(|point| baseline_mounts.contains_key(&mounts::shown(point))).collect();
@@ -154,10 +156,6 @@ fn empty_directory(
         tally.left += if left == 0 { left_inside } else { left };
     }
     Ok(())
-}
-
-fn add_path_to_error(directory: &Path, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", directory.display()))
 }
 
 fn add_deletions_to_tally(walker: TreeDeleter<'_>, tally: &mut StepTally) {

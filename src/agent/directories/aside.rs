@@ -20,6 +20,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
+use remuda_daemon::io_errors::ignore_not_found;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Stat};
 use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
@@ -79,10 +80,7 @@ pub(crate) fn all_pending_deletion_directories(host: &Host) -> io::Result<Vec<Pa
 pub(crate) fn set_aside_for_deletion(directory: &Path, worker: &WorkerPaths) -> io::Result<()> {
     let aside = worker.aside().join(uuid::Uuid::new_v4().simple().to_string());
     let closed = fs::set_permissions(directory, std::os::unix::fs::PermissionsExt::from_mode(0o700));
-    match closed.and_then(|()| fs::rename(directory, aside)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(closed.and_then(|()| fs::rename(directory, aside)))
 }
 
 /// Returns `true` if any worker has files awaiting deletion. They use disk space that no job is responsible for.

@@ -33,6 +33,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use remuda_daemon::io_errors::ignore_not_found;
 use remuda_wire::agent::v1::ReceivedProject;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
@@ -369,10 +370,6 @@ pub(crate) fn move_to_trash(store: &Path, path: &Path) -> io::Result<()> {
 /// Returns the name under which a directory in HOME is stored in a cache.
 fn cached_directory_name(path: &Path) -> String {
     path.to_string_lossy().replace('/', "+")
-}
-
-fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 /// Opens a directory without following a symlink.

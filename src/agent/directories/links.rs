@@ -21,6 +21,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
 
+use remuda_daemon::io_errors::{ignore_not_found, with_context};
 use remuda_wire::v1::CleaningPlan;
 use remuda_wire::v1::step::Kind;
 use serde::Deserialize;
@@ -112,10 +113,7 @@ pub(crate) fn clear_real_paths(worker_paths: &WorkerPaths, plan: &CleaningPlan) 
     if plan.folders.is_empty() || !plan.steps.iter().any(|step| step.kind() == Kind::Temp) {
         return Ok(());
     }
-    match fs::remove_file(record_path(worker_paths)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(record_path(worker_paths)))
 }
 
 fn record_path(worker_paths: &WorkerPaths) -> PathBuf {
@@ -169,7 +167,7 @@ fn resolve_links(configured_path: &Path, is_job_user: impl Fn(u32) -> io::Result
             }
             Ok(_) => real = next,
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => real = next,
-            Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", next.display()))),
+            Err(error) => return Err(with_context(next.display(), error)),
         }
     }
     Ok(real)

@@ -26,6 +26,7 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
+use remuda_daemon::io_errors::if_present;
 use serde::{Deserialize, Serialize};
 
 use crate::sandbox::user_names;
@@ -153,10 +154,7 @@ pub(super) fn are_disjoint(one: &Range<u64>, other: &Range<u64>) -> bool {
 }
 
 fn read(path: impl AsRef<Path>) -> io::Result<String> {
-    match File::open(path).and_then(io::read_to_string) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        text => text,
-    }
+    Ok(if_present(File::open(path).and_then(io::read_to_string))?.unwrap_or_default())
 }
 
 /// Parses a `uid_map` or `gid_map`, whose lines are `inside outside count`. An empty map means that all IDs exist.
@@ -208,10 +206,7 @@ fn assigned_ids() -> io::Result<Vec<Range<u64>>> {
 
 /// Returns the IDs assigned to pods, or `None` if the host is not a Kubernetes node.
 fn ids_assigned_to_pods(pods: &Path) -> io::Result<Option<Vec<Range<u64>>>> {
-    let pods = match fs::read_dir(pods) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        pods => pods?,
-    };
+    let Some(pods) = if_present(fs::read_dir(pods))? else { return Ok(None) };
     let mut found = Vec::new();
     for pod in pods {
         let text = read(pod?.path().join("userns"))?;

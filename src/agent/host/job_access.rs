@@ -12,6 +12,7 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
+use remuda_daemon::io_errors::ignore_not_found;
 use remuda_wire::v1::CleaningPlan;
 use remuda_wire::v1::step::Kind;
 use serde::{Deserialize, Serialize};
@@ -77,10 +78,7 @@ pub(crate) fn clear_access_record(worker_paths: &WorkerPaths, plan: &CleaningPla
     if !plan.steps.iter().any(|step| step.kind() == required_step) {
         return Ok(());
     }
-    match fs::remove_file(record_path(worker_paths)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(record_path(worker_paths)))
 }
 
 fn record_path(worker_paths: &WorkerPaths) -> PathBuf {

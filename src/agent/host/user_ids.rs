@@ -31,6 +31,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use remuda_daemon::files;
+use remuda_daemon::io_errors::ignore_not_found;
 use serde::{Deserialize, Serialize};
 
 use super::id_ranges;
@@ -276,10 +277,7 @@ pub(super) fn other_claimed_ranges(claims: &Path, instance: &str) -> io::Result<
             Ok(Some(claim)) if claim.instance == instance => {}
             Ok(Some(claim)) if claim.is_still_in_use(first) => found.push(claim.id_range(first).range()),
             // The claim may already be gone, because removing an agent deletes its claim without taking the lock.
-            Ok(_) => match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            },
+            Ok(_) => ignore_not_found(fs::remove_file(&path))?,
             // Treat a claim that cannot be read as valid.
             Err(_) => found.push(IdRange::from(first).range()),
         }

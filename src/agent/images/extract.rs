@@ -15,6 +15,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{PermissionsExt as _, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
+use remuda_daemon::io_errors::ignore_not_found;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -364,8 +365,5 @@ fn replace<T>(path: &Path, create: impl Fn() -> io::Result<T>) -> io::Result<T> 
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    match if is_directory(path) { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(if is_directory(path) { fs::remove_dir_all(path) } else { fs::remove_file(path) })
 }

@@ -23,6 +23,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use remuda_daemon::io_errors::if_present;
 use remuda_daemon::locked_file::LockedFile;
 use serde::{Deserialize, Serialize};
 
@@ -104,10 +105,7 @@ impl Layer {
     /// `None` if the store does not have it.
     pub(super) fn pin(&self, holder: &Path) -> io::Result<Option<u64>> {
         let Some(bytes) = self.size() else { return Ok(None) };
-        match pin_layer(&self.0, &holder.join(self.0.file_name().unwrap_or_default())) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            pinned => pinned.map(|()| Some(bytes)),
-        }
+        Ok(if_present(pin_layer(&self.0, &holder.join(self.0.file_name().unwrap_or_default())))?.map(|()| bytes))
     }
 
     /// Takes the lock for pulling this layer. Returns `None` if someone else holds it.

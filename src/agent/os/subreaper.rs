@@ -13,6 +13,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use remuda_daemon::io_errors::if_present;
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
 use rustix::process::{WaitId, WaitIdOptions};
@@ -69,10 +70,7 @@ pub(crate) fn record_prefix(directory: &Path, owner: &str, token: u64) -> PathBu
 
 /// Lists the records of `owner`, and deletes those from before the last restart of the host or container.
 pub(crate) fn list_records(directory: &Path, owner: &str) -> io::Result<Vec<Record>> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
+    let Some(entries) = if_present(fs::read_dir(directory))? else { return Ok(Vec::new()) };
 
     let mut records = Vec::new();
     for entry in entries {

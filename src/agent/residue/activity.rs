@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
 
+use remuda_daemon::io_errors::ignore_not_found;
 use serde::{Deserialize, Serialize};
 
 use super::units::{RunningUnit, UnitKind, UnitPaths};
@@ -66,10 +67,7 @@ pub(super) fn has_cpu_time_record(worker_paths: &WorkerPaths) -> io::Result<bool
 
 /// Deletes the recorded CPU times once the worker has been found clean.
 pub(super) fn clear_cpu_time_record(worker_paths: &WorkerPaths) -> io::Result<()> {
-    match fs::remove_file(record_path(worker_paths)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(record_path(worker_paths)))
 }
 
 impl HostActivity {

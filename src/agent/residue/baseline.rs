@@ -22,6 +22,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use remuda_daemon::io_errors::if_present;
 use remuda_wire::v1::CleaningPlan;
 use remuda_wire::v1::step::Kind;
 use serde::{Deserialize, Serialize};
@@ -413,11 +414,7 @@ fn pristine_baseline() -> Baseline {
 }
 
 fn entry_names(directory: &Path) -> io::Result<BTreeSet<String>> {
-    let entries = match std::fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        Err(error) => return Err(error),
-    };
+    let Some(entries) = if_present(std::fs::read_dir(directory))? else { return Ok(BTreeSet::new()) };
     let names =
         entries.take(limits::MAX_ENTRY_NAMES).map(|entry| Ok(entry?.file_name().as_bytes().escape_ascii().to_string()));
     names.collect()

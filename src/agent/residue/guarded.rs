@@ -14,6 +14,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use remuda_daemon::io_errors::{if_present, with_context};
 use rustix::fs::OFlags;
 
 use crate::sandbox::user_names;
@@ -34,13 +35,15 @@ pub(crate) fn summarize_path(path: &Path) -> io::Result<String> {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             return Ok("not there".to_owned());
         }
-        Err(error) => return Err(add_path_to_error(path, error)),
+        Err(error) => return Err(with_context(path.display(), error)),
     };
     let kind = status.file_type();
     let what = match () {
         () if kind.is_symlink() => format!("link to {}", fs::read_link(path)?.as_os_str().as_bytes().escape_ascii()),
-        () if kind.is_dir() => summarize_directory(path).map_err(|error| add_path_to_error(path, error))?,
-        () if kind.is_file() => summarize_file(path, status.size()).map_err(|error| add_path_to_error(path, error))?,
+        () if kind.is_dir() => summarize_directory(path).map_err(|error| with_context(path.display(), error))?,
+        () if kind.is_file() => {
+            summarize_file(path, status.size()).map_err(|error| with_context(path.display(), error))?
+        }
         () if kind.is_block_device() || kind.is_char_device() => format!("device {:x}", status.rdev()),
         () => "neither file nor folder".to_owned(),
     };
@@ -86,11 +89,7 @@ fn summarize_directory(directory: &Path) -> io::Result<String> {
 
         for entry in listed {
             let entry = entry?;
-            let status = match entry.metadata() {
-                Ok(status) => status,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(error),
-            };
+            let Some(status) = if_present(entry.metadata())? else { continue };
 
             entries += 1;
             if entries > limits::MAX_COUNTED_ENTRIES {
@@ -105,10 +104,6 @@ fn summarize_directory(directory: &Path) -> io::Result<String> {
     }
 
     Ok(format!("folder of {entries} entries, {bytes} bytes"))
-}
-
-fn add_path_to_error(path: &Path, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 #[cfg(test)]

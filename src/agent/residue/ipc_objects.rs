@@ -13,6 +13,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
+use remuda_daemon::io_errors::if_present;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
@@ -54,11 +55,8 @@ impl SysvObject {
 
 /// Lists all System V objects of this kind. The list is empty if the kernel does not support them.
 pub(crate) fn list_sysv_objects(kind: &'static str) -> io::Result<Vec<SysvObject>> {
-    match kernel::read_text(format!("/proc/sysvipc/{kind}")) {
-        Ok(list) => Ok(parse_sysv_table(kind, &list)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
+    let list = if_present(kernel::read_text(format!("/proc/sysvipc/{kind}")))?;
+    Ok(list.map(|list| parse_sysv_table(kind, &list)).unwrap_or_default())
 }
 
 fn parse_sysv_table(kind: &'static str, list: &str) -> Vec<SysvObject> {

@@ -11,6 +11,8 @@ use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::{fs, io};
 
+use remuda_daemon::io_errors::if_present;
+
 use crate::os::process::Process;
 use crate::os::{kernel, process};
 
@@ -49,12 +51,7 @@ pub(crate) fn list_listeners() -> io::Result<Vec<Listener>> {
 
 /// Reads a socket table. Returns `None` if the kernel does not support this kind of socket.
 fn read_socket_table(kind: &str) -> io::Result<Option<String>> {
-    match kernel::read(format!("/proc/self/net/{kind}")) {
-        // Unix socket names may contain arbitrary bytes.
-        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    if_present(kernel::read_text(format!("/proc/self/net/{kind}")))
 }
 
 /// Parses a line of a TCP or UDP table: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode ...`.

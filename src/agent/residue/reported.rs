@@ -7,6 +7,8 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
+use remuda_daemon::io_errors::ignore_not_found;
+
 use super::snapshot::SnapshotDifference;
 use crate::host::WorkerPaths;
 use crate::os::record;
@@ -25,10 +27,7 @@ pub(crate) fn read_reported_leftovers(worker_paths: &WorkerPaths) -> io::Result<
 
 /// Deletes the record of reported leftovers, once an operator has accepted them or they have disappeared.
 pub(crate) fn clear_reported_leftovers(worker_paths: &WorkerPaths) -> io::Result<()> {
-    match fs::remove_file(record_path(worker_paths)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(record_path(worker_paths)))
 }
 
 fn record_path(worker_paths: &WorkerPaths) -> PathBuf {

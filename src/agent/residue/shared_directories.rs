@@ -10,6 +10,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use remuda_daemon::io_errors::with_context;
+
 use crate::os::mounts;
 
 /// The directories that hold named shared memory.
@@ -33,7 +35,7 @@ pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(add_path_to_error(directory, &error)),
+            Err(error) => return Err(with_context(directory, error)),
         };
 
         for (number, entry) in entries.enumerate() {
@@ -52,7 +54,7 @@ pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec
                 Ok(status) if status.uid() == uid => found.push(append_owner_uid(&mounts::shown(&entry.path()), uid)),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(add_path_to_error(directory, &error)),
+                Err(error) => return Err(with_context(directory, error)),
             }
         }
     }
@@ -67,7 +69,7 @@ pub(super) fn active_user_entries(only_uid: Option<u32>) -> io::Result<Vec<Strin
             Ok(entries) => entries,
             // The host does not track active users here, or does not let us see them.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => continue,
-            Err(error) => return Err(add_path_to_error(directory, &error)),
+            Err(error) => return Err(with_context(directory, error)),
         };
         for entry in entries {
             let name = entry?.file_name();
@@ -99,10 +101,6 @@ pub(super) fn real_path(item: &str) -> PathBuf {
         (Some(directory), Some(name)) => Path::new(&mounts::shown(&directory)).join(name),
         _ => path.to_owned(),
     }
-}
-
-fn add_path_to_error(directory: &str, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{directory}: {error}"))
 }
 
 #[cfg(test)]

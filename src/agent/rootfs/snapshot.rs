@@ -28,6 +28,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
+use remuda_daemon::io_errors::with_context;
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 
@@ -154,7 +155,7 @@ impl SnapshotWalk<'_> {
                 Err(StepError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(StepError::Io(error)) if error.raw_os_error().is_some() => {
                     let path = self.system.top.join(path);
-                    return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display())).into());
+                    return Err(with_context(path.display(), error).into());
                 }
                 done => done?,
             }

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use prost::Message as _;
+use remuda_daemon::io_errors::{ignore_not_found, with_context};
 use remuda_daemon::locked_file::LockedFile;
 use remuda_wire::v1::RootSettings;
 use serde::{Deserialize, Serialize};
@@ -185,9 +186,7 @@ pub(super) fn create_template_directory(template: &Path) -> io::Result<()> {
 /// Creates `file` as a reference to a template, which is kept for as long as that file exists.
 pub(super) fn add_template_reference(template: &Path, file: &Path) -> io::Result<()> {
     match fs::hard_link(template.join(REFERENCE_COUNT_FILE), file) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            Err(io::Error::new(error.kind(), format!("{}: {error}", template.display())))
-        }
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(with_context(template.display(), error)),
         _ => Ok(()),
     }
 }
@@ -249,19 +248,14 @@ impl CurrentTemplate {
     /// Clears the record of a pool's current template, given the persistent directory of the pool's template builder.
     pub(super) fn remove(builder_state_dir: &Path) -> io::Result<()> {
         release_candidate(builder_state_dir)?;
-        match fs::remove_file(builder_state_dir.join(CURRENT_TEMPLATE_FILE)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => release_template_references(builder_state_dir, None),
-        }
+        ignore_not_found(fs::remove_file(builder_state_dir.join(CURRENT_TEMPLATE_FILE)))?;
+        release_template_references(builder_state_dir, None)
     }
 }
 
 /// Releases the template that a pool's builder has kept for a worker to try, if there is one.
 pub(super) fn release_candidate(builder_state_dir: &Path) -> io::Result<()> {
-    match fs::remove_file(builder_state_dir.join(CANDIDATE_FILE)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(builder_state_dir.join(CANDIDATE_FILE)))
 }
 
 /// Removes the hard links by which a pool's builder keeps templates from being deleted, apart from `except`.

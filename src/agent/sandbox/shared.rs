@@ -21,6 +21,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use remuda_daemon::io_errors::with_context;
 use remuda_daemon::log;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
@@ -172,8 +173,7 @@ pub(super) fn enter_mount_and_ipc_namespaces(init: Id) -> io::Result<()> {
 /// namespace differs from ours.
 fn open_namespace(init: Id, name: &str) -> io::Result<File> {
     let opened = |path: &Path| {
-        let file =
-            File::open(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+        let file = File::open(path).map_err(|error| with_context(path.display(), error))?;
         Ok::<_, io::Error>((open::device_and_inode(file.as_fd())?, file))
     };
     let (own, _) = opened(&Path::new("/proc/thread-self/ns").join(name))?;

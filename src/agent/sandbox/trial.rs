@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::{fmt, fs, io};
 
+use remuda_daemon::io_errors::ignore_not_found;
 use remuda_daemon::log;
 use rustix::io::Errno;
 use rustix::process::Signal;
@@ -31,10 +32,7 @@ const TRANSIENT_EXIT_CODE: u8 = 75;
 pub(crate) fn try_containment(launcher: &Launcher, state: &Path, uid: Option<u32>, namespaces: bool) -> io::Result<()> {
     let scratch = state.join("trial");
     // An agent that crashed during a trial may have left the directory behind.
-    let clear = || match fs::remove_dir_all(&scratch) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    };
+    let clear = || ignore_not_found(fs::remove_dir_all(&scratch));
     clear()?;
 
     let tried = create_scratch_directories(&scratch, uid).and_then(|work| {

@@ -12,6 +12,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use remuda_daemon::io_errors::if_present;
+
 /// The login shell of a job's user.
 pub(crate) const LOGIN_SHELL: &str = "/bin/sh";
 
@@ -71,10 +73,7 @@ pub(crate) fn is_job_entry(line: &str) -> bool {
 }
 
 fn read_database(table: &str) -> io::Result<Option<Vec<u8>>> {
-    match fs::read(table) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        text => text.map(Some),
-    }
+    if_present(fs::read(table))
 }
 
 /// Formats the entry of a job's user for the database of this kind, which is `passwd` or `group`.

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::{fs, io};
 
+use remuda_daemon::io_errors::if_present;
 use rustix::pipe::{SpliceFlags, splice};
 
 use super::spool::segment_path;
@@ -50,11 +51,7 @@ impl StreamConsumer {
                     return Ok(left);
                 }
             }
-            let next = match File::open(segment_path(&self.stream, self.offset)) {
-                Ok(next) => next,
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-                Err(error) => return Err(error),
-            };
+            let Some(next) = if_present(File::open(segment_path(&self.stream, self.offset)))? else { return Ok(0) };
             if let Some((before, _)) = self.segment.replace((self.offset, next)) {
                 // If this fails, the segment is deleted with the lease's directory.
                 let _ = fs::remove_file(segment_path(&self.stream, before));

@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use remuda_daemon::io_errors::if_present;
 use remuda_daemon::locked_file::LockedFile;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
@@ -97,11 +98,7 @@ impl StreamFollower {
 
 /// Opens one of a stream's segment files and locks it against being dropped. Returns `None` if it was already dropped.
 fn lock_segment(path: &Path) -> io::Result<Option<LockedFile>> {
-    let file = match File::open(path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
+    let Some(file) = if_present(File::open(path))? else { return Ok(None) };
     file_lock::lock_with_timeout(&file, LockKind::Shared, limits::LOCK_TIMEOUT)?;
     let file = LockedFile(file);
     Ok((file.metadata()?.nlink() > 0).then_some(file))

@@ -11,6 +11,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use remuda_daemon::io_errors::ignore_not_found;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
@@ -37,10 +38,7 @@ pub(super) fn take_reserved_output_file(stream: &Path, segment: &Path) -> Option
 
 /// Frees the disk space that was reserved for a stream, if it was not used.
 pub(super) fn release_reserved_space(stream: &Path) -> io::Result<()> {
-    match fs::remove_file(reserved_output_path(stream)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(fs::remove_file(reserved_output_path(stream)))
 }
 
 fn reserved_output_path(stream: &Path) -> PathBuf {

@@ -20,6 +20,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use remuda_daemon::io_errors::{if_present, ignore_not_found};
+
 use super::follower::lock_segment_if_unused;
 use super::spare;
 
@@ -224,19 +226,13 @@ pub(crate) fn read(stream: &Path, offset: u64, max: usize) -> io::Result<Option<
 
 /// Deletes all segments of a stream that is no longer being written. Concurrent calls are safe.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
-    segment_offsets(stream)?.into_iter().try_for_each(|begin| match fs::remove_file(segment_path(stream, begin)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    })
+    let remove = |begin| ignore_not_found(fs::remove_file(segment_path(stream, begin)));
+    segment_offsets(stream)?.into_iter().try_for_each(remove)
 }
 
 pub(super) fn segment_offsets(stream: &Path) -> io::Result<Vec<u64>> {
     let (Some(directory), Some(name)) = (stream.parent(), stream.file_name()) else { return Ok(Vec::new()) };
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
+    let Some(entries) = if_present(fs::read_dir(directory))? else { return Ok(Vec::new()) };
     let begin = |file: &OsStr| {
         let begin = file.as_bytes().strip_prefix(name.as_bytes())?.strip_prefix(b".")?;
         std::str::from_utf8(begin).ok()?.parse().ok()

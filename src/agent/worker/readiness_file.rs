@@ -5,10 +5,11 @@
 //!
 //! Unlike `/readyz`, the file does not wait for a worker's first checks, which can include building a root template.
 
-use std::io::{self, ErrorKind};
+use std::io::{self};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use remuda_daemon::io_errors::ignore_not_found;
 use tokio_util::sync::CancellationToken;
 
 const FILE_NAME: &str = "readiness";
@@ -23,10 +24,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Fails if the file exists and cannot be removed.
 pub fn request_update(state_dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(state_dir.join(FILE_NAME)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    ignore_not_found(std::fs::remove_file(state_dir.join(FILE_NAME)))
 }
 
 /// Reads the latest result of the agent's readiness check from its state directory. Returns `None` if there is none

@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use remuda_daemon::io_errors::if_present;
 use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectFile, ProjectFileEnd};
 use rustix::fs::{FileType, OFlags};
@@ -104,11 +105,7 @@ impl ProjectTree {
             }
             self.known_directories.insert(directory.to_vec());
         }
-        match fs::symlink_metadata(self.path(path)) {
-            Ok(found) => Ok(Some(found)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(with_path(as_path(path), &error)),
-        }
+        if_present(fs::symlink_metadata(self.path(path))).map_err(|error| with_path(as_path(path), &error))
     }
 
     /// Creates a directory in the project, along with its parents. If a file or symlink occupies one of those paths,

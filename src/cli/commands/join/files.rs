@@ -8,6 +8,7 @@ use std::process::Command;
 
 use remuda_daemon::atomic_file::folder_of;
 use remuda_daemon::files;
+use remuda_daemon::io_errors::if_present;
 use remuda_transport::make;
 use tempfile::NamedTempFile;
 
@@ -142,11 +143,7 @@ impl NewFile {
 
 /// Reads a text file. Returns `None` if it does not exist.
 pub(super) fn read_if_present(path: &Path) -> Result<Option<String>, Failure> {
-    match files::read(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Failure::File(format!("cannot read {}: {error}", path.display()))),
-    }
+    if_present(files::read(path)).map_err(|error| Failure::File(format!("cannot read {}: {error}", path.display())))
 }
 
 /// Writes the plan's files. All of them are written in full before the first is moved into place, so that a full disk

@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::atomic_file::{AtomicFile, Durability};
+use remuda_daemon::io_errors::if_present;
 
 use crate::raft::types::{LogId, term_of};
 
@@ -58,11 +59,7 @@ impl Folder {
     /// # Errors
     /// Fails if the `CURRENT` file cannot be read or is malformed.
     pub fn current(&self) -> io::Result<Option<u64>> {
-        let text = match fs::read_to_string(self.root.join(CURRENT_FILE)) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
-        };
+        let Some(text) = if_present(fs::read_to_string(self.root.join(CURRENT_FILE)))? else { return Ok(None) };
         let number = text.trim().strip_prefix("db-").and_then(|digits| digits.parse().ok());
         let number = number.ok_or_else(|| {
             io::Error::new(

@@ -12,6 +12,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::atomic_file::{AtomicFile, Durability};
+use remuda_daemon::io_errors::if_present;
 
 /// The name of the file in the data directory that records where the backup directory is mounted. It contains the
 /// backup directory, a NUL byte and the mount point.
@@ -52,10 +53,7 @@ fn is_mount_missing(recorded: &Path, current: &Path, on_data_disk: bool) -> bool
 
 /// Returns the recorded mount point, or `None` if there is no record for this backup directory.
 fn recorded_mount_point(record: &Path, backup_dir: &Path) -> io::Result<Option<PathBuf>> {
-    let content = match fs::read(record) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        content => content?,
-    };
+    let Some(content) = if_present(fs::read(record))? else { return Ok(None) };
     let mut paths = content.split(|byte| *byte == 0).map(|bytes| Path::new(OsStr::from_bytes(bytes)));
     Ok(if paths.next() == Some(backup_dir) { paths.next().map(Path::to_owned) } else { None })
 }
