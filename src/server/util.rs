@@ -5,6 +5,7 @@ pub(crate) mod descriptors;
 pub(crate) mod incremental_sync;
 pub(crate) mod message_budget;
 pub(crate) mod method;
+pub(crate) mod metrics;
 pub(crate) mod ring;
 pub(crate) mod rocksdb_format;
 pub(crate) mod ticks;

@@ -9,10 +9,11 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 use remuda_registry::refusal::Refusal;
 
 use super::{methods, per_replica_help};
+use crate::util::metrics::register;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CallLabels {
@@ -98,49 +99,28 @@ impl Default for CallMetrics {
 
 impl CallMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
-        registry.register(
-            "grpc_server_started",
-            per_replica_help("gRPC calls started, by service and method"),
-            self.started.clone(),
-        );
-        registry.register(
-            "grpc_server_handled",
-            per_replica_help("Finished gRPC calls, by service, method and status code"),
-            self.handled.clone(),
-        );
-        let help = per_replica_help("Duration of gRPC calls. For a stream, this is the time that it was open");
-        let seconds = self.handling.clone();
-        registry.register_with_unit("grpc_server_handling", help, Unit::Seconds, seconds);
+        register!(registry, per_replica_help, {
+            "grpc_server_started" = self.started, "gRPC calls started, by service and method";
+            "grpc_server_handled" = self.handled, "Finished gRPC calls, by service, method and status code";
+            "grpc_server_handling" in Seconds = self.handling,
+                "Duration of gRPC calls. For a stream, this is the time that it was open";
+        });
 
         let prefixed = registry.sub_registry_with_prefix("remuda");
-        prefixed.register(
-            "refusals",
-            per_replica_help("Committed commands that the state machine refused, by command and reason"),
-            self.refused.clone(),
-        );
-        let outdated = per_replica_help(
-            "Commands refused because their lease epoch, cleaning run or agent session was out of date",
-        );
-        prefixed.register("fencing_rejections", outdated, self.outdated.clone());
-
-        prefixed.register("watchers", per_replica_help("Open watch streams, by kind"), self.watching.clone());
-        let anonymous = "Calls without an access token while accounts are not required. If this grows, some clients \
-            still lack a token";
-        prefixed.register("anonymous_calls", per_replica_help(anonymous), self.anonymous.clone());
-        prefixed.register(
-            "renewals",
-            per_replica_help("Lease renewals proposed to the Raft log"),
-            self.renewals.clone(),
-        );
-
-        prefixed.register(
-            "agents_silent",
-            per_replica_help("Agent sessions whose heartbeats have stopped; 0 on followers"),
-            self.silent.clone(),
-        );
-        let alarms = "Times that the leader postponed ending sessions because too many agents stopped sending \
-            heartbeats at once";
-        prefixed.register("mass_silence_alarms", per_replica_help(alarms), self.alarms.clone());
+        register!(prefixed, per_replica_help, {
+            "refusals" = self.refused, "Committed commands that the state machine refused, by command and reason";
+            "fencing_rejections" = self.outdated,
+                "Commands refused because their lease epoch, cleaning run or agent session was out of date";
+            "watchers" = self.watching, "Open watch streams, by kind";
+            "anonymous_calls" = self.anonymous,
+                "Calls without an access token while accounts are not required. If this grows, some clients still \
+                 lack a token";
+            "renewals" = self.renewals, "Lease renewals proposed to the Raft log";
+            "agents_silent" = self.silent, "Agent sessions whose heartbeats have stopped; 0 on followers";
+            "mass_silence_alarms" = self.alarms,
+                "Times that the leader postponed ending sessions because too many agents stopped sending heartbeats \
+                 at once";
+        });
     }
 
     /// Creates one series with empty labels in each metric family, so that the family appears in the generated

@@ -10,7 +10,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 use remuda_registry::host::HostState;
 use remuda_registry::needs::{NeedKind, PoolStatus, PoolVerdict};
 use remuda_registry::plan::ReceiptView;
@@ -22,6 +22,7 @@ use remuda_wire::state_reasons;
 
 use super::{cluster_wide_help, saturating_i64};
 use crate::raft::Node;
+use crate::util::metrics::register;
 use crate::verdict::pool_verdict;
 
 mod activity;
@@ -92,56 +93,32 @@ impl PoolMetrics {
         self.statistics.register(registry);
         self.activity.register(registry);
         self.receipts.register(registry);
-
-        let help = cluster_wide_help(
-            "1 for the pool's status, and 0 for the others: SERVING, SCALED_TO_ZERO, BUSY, DEGRADED or UNABLE",
-        );
-        registry.register("pool_status", help, self.status.clone());
-        let help = cluster_wide_help("Problems of the pool, by their kind in `remuda needs`");
-        registry.register("pool_problems", help, self.problems.clone());
-        let help = cluster_wide_help("How long the oldest waiting acquire has waited, or 0 if none is waiting");
-        registry.register_with_unit("oldest_wait", help, Unit::Seconds, self.oldest_wait.clone());
-
-        registry.register("workers", cluster_wide_help("Workers in each state"), self.workers.clone());
-        registry.register("queue_length", cluster_wide_help("Acquires waiting for a worker"), self.waiters.clone());
-        let suspended =
-            cluster_wide_help("Suspended health probes: their results do not count until an operator resumes them");
-        registry.register("probes_suspended", suspended, self.suspended.clone());
-        let outage =
-            cluster_wide_help("1 while more than half of the pool's workers fail their checks for the same reason");
-        registry.register("pool_outage", outage, self.outage.clone());
-        let shortage = cluster_wide_help(
-            "Additional workers that would let the pool's first 10,000 waiting jobs start within `hosts.max_wait`",
-        );
-        registry.register("workers_missing", shortage, self.shortage.clone());
-        let hosts = cluster_wide_help("Managed hosts in each state, in pools that have any or set `hosts.max`");
-        registry.register("hosts", hosts, self.hosts.clone());
-        let failing = cluster_wide_help("1 while `remuda needs` lists a problem with the pool's managed hosts");
-        registry.register("hosts_failing", failing, self.hosts_failing.clone());
-        let team_workers_help = cluster_wide_help(
-            "Workers leased to each team, in pools with `share_by`. Covers the 100 teams with the most worker time",
-        );
-        registry.register("team_workers", team_workers_help, self.team_workers.clone());
-        let team_seconds_help =
-            cluster_wide_help("Total duration of each team's finished leases, for the teams in `remuda_team_workers`");
-        registry.register_with_unit("team_worker", team_seconds_help, Unit::Seconds, self.team_seconds.clone());
-        registry.register(
-            "made_way",
-            cluster_wide_help("Leases that were preempted by another job"),
-            self.made_way.clone(),
-        );
-        registry.register(
-            "events_kept",
-            cluster_wide_help("Events stored in the replicated state"),
-            self.events.clone(),
-        );
-        registry.register(
-            "outcomes_kept",
-            cluster_wide_help(
-                "Results of recent requests, stored in the replicated state so that retries get the same response",
-            ),
-            self.outcomes.clone(),
-        );
+        register!(registry, cluster_wide_help, {
+            "pool_status" = self.status,
+                "1 for the pool's status, and 0 for the others: SERVING, SCALED_TO_ZERO, BUSY, DEGRADED or UNABLE";
+            "pool_problems" = self.problems, "Problems of the pool, by their kind in `remuda needs`";
+            "oldest_wait" in Seconds = self.oldest_wait,
+                "How long the oldest waiting acquire has waited, or 0 if none is waiting";
+            "workers" = self.workers, "Workers in each state";
+            "queue_length" = self.waiters, "Acquires waiting for a worker";
+            "probes_suspended" = self.suspended,
+                "Suspended health probes: their results do not count until an operator resumes them";
+            "pool_outage" = self.outage,
+                "1 while more than half of the pool's workers fail their checks for the same reason";
+            "workers_missing" = self.shortage,
+                "Additional workers that would let the pool's first 10,000 waiting jobs start within `hosts.max_wait`";
+            "hosts" = self.hosts, "Managed hosts in each state, in pools that have any or set `hosts.max`";
+            "hosts_failing" = self.hosts_failing,
+                "1 while `remuda needs` lists a problem with the pool's managed hosts";
+            "team_workers" = self.team_workers,
+                "Workers leased to each team, in pools with `share_by`. Covers the 100 teams with the most worker time";
+            "team_worker" in Seconds = self.team_seconds,
+                "Total duration of each team's finished leases, for the teams in `remuda_team_workers`";
+            "made_way" = self.made_way, "Leases that were preempted by another job";
+            "events_kept" = self.events, "Events stored in the replicated state";
+            "outcomes_kept" = self.outcomes,
+                "Results of recent requests, stored in the replicated state so that retries get the same response";
+        });
     }
 
     /// Creates one series with empty labels in each metric family, so that the family appears in the generated

@@ -8,12 +8,13 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 use remuda_wire::reasons;
 
 use super::saturating_i64;
 use crate::raft::Node;
 use crate::raft::propose::ProposeError;
+use crate::util::metrics::register;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct PeerLabel {
@@ -44,57 +45,33 @@ pub(super) struct ReplicationMetrics {
 
 impl ReplicationMetrics {
     pub(super) fn register(&self, raft: &mut Registry) {
-        raft.register("has_leader", "1 while this replica knows a leader, otherwise 0", self.has_leader.clone());
-        raft.register("is_leader", "1 while this replica is the leader, otherwise 0", self.is_leader.clone());
-        raft.register("term", "Current Raft term", self.term.clone());
-
-        let committed = "Highest revision that this replica knows to be committed";
-        raft.register("commit_index", committed, self.committed.clone());
-        raft.register(
-            "applied_index",
-            "Highest revision that this replica has applied to its state",
-            self.applied.clone(),
-        );
-        raft.register("last_log_index", "Index of the last entry in this replica's log", self.last_log.clone());
-        raft.register(
-            "snapshot_index",
-            "Index of the last entry that the newest snapshot covers",
-            self.snapshot.clone(),
-        );
-        raft.register(
-            "replication_lag_entries",
-            "Entries that a peer has not acknowledged yet; reported by the leader only",
-            self.lag.clone(),
-        );
-        raft.register_with_unit(
-            "replication_lag",
-            "Approximate size of the retained entries that a peer has not acknowledged; reported by the leader only",
-            Unit::Bytes,
-            self.lag_bytes.clone(),
-        );
+        register!(raft, {
+            "has_leader" = self.has_leader, "1 while this replica knows a leader, otherwise 0";
+            "is_leader" = self.is_leader, "1 while this replica is the leader, otherwise 0";
+            "term" = self.term, "Current Raft term";
+            "commit_index" = self.committed, "Highest revision that this replica knows to be committed";
+            "applied_index" = self.applied, "Highest revision that this replica has applied to its state";
+            "last_log_index" = self.last_log, "Index of the last entry in this replica's log";
+            "snapshot_index" = self.snapshot, "Index of the last entry that the newest snapshot covers";
+            "replication_lag_entries" = self.lag,
+                "Entries that a peer has not acknowledged yet; reported by the leader only";
+            "replication_lag" in Bytes = self.lag_bytes,
+                "Approximate size of the retained entries that a peer has not acknowledged; reported by the leader \
+                 only";
+        });
 
         let contact = self.contact_seconds.clone();
         // A replica that is waiting to join knows no leader. Reporting zero would hide from alerts that the other
         // replicas have no leader either.
         contact.set(f64::INFINITY);
-        raft.register_with_unit(
-            "leader_last_contact",
-            "Time since this replica last knew of a leader in contact with a majority",
-            Unit::Seconds,
-            contact,
-        );
-
-        raft.register(
-            "proposals_failed",
-            "Proposals that failed in replication, by reason; commands that were committed and then refused \
-             do not count",
-            self.failed.clone(),
-        );
-        raft.register(
-            "disk_low",
-            "1 while free disk space is below storage.disk_reserve_bytes, otherwise 0",
-            self.disk_low.clone(),
-        );
+        register!(raft, {
+            "leader_last_contact" in Seconds = contact,
+                "Time since this replica last knew of a leader in contact with a majority";
+            "proposals_failed" = self.failed,
+                "Proposals that failed in replication, by reason; commands that were committed and then refused do \
+                 not count";
+            "disk_low" = self.disk_low, "1 while free disk space is below storage.disk_reserve_bytes, otherwise 0";
+        });
     }
 
     /// Creates one series with empty labels in each metric family, so that the family appears in the generated

@@ -5,9 +5,10 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 
 use super::state::SnapshotDir;
+use crate::util::metrics::register;
 
 /// Handles to the replication metrics. Clones share their values.
 #[derive(Debug, Clone)]
@@ -51,37 +52,19 @@ impl Default for RaftMetrics {
 impl RaftMetrics {
     /// Registers the metrics in `registry`, which supplies their prefix.
     pub fn register(&self, registry: &mut Registry) {
-        let commit = self.commit_seconds.clone();
-        registry.register_with_unit(
-            "commit",
-            "Time from proposing a log entry until it is committed and applied here",
-            Unit::Seconds,
-            commit,
-        );
-        registry.register("proposals_pending", "Commands waiting to be committed and applied", self.pending.clone());
-
-        let build = self.snapshot_build_seconds.clone();
-        registry.register_with_unit("snapshot_build", "Time to build a snapshot", Unit::Seconds, build);
-        let install = self.snapshot_install_seconds.clone();
-        registry.register_with_unit(
-            "snapshot_install",
-            "Time to install a snapshot received from the leader",
-            Unit::Seconds,
-            install,
-        );
-        let size = self.snapshot_bytes.clone();
-        registry.register_with_unit("snapshot_size", "Size of the newest snapshot", Unit::Bytes, size);
-        let failures = self.snapshot_failures.clone();
-        registry.register("snapshot_failures", "Snapshots that this replica failed to send or to receive", failures);
-
-        let stalls = self.append_stalls.clone();
-        registry.register(
-            "append_stalls",
-            "Replication streams that the leader closed because the follower stopped acknowledging",
-            stalls,
-        );
-        let changes = self.leader_changes.clone();
-        registry.register("leader_changes", "Changes of leader that this replica has seen since it started", changes);
+        register!(registry, {
+            "commit" in Seconds = self.commit_seconds,
+                "Time from proposing a log entry until it is committed and applied here";
+            "proposals_pending" = self.pending, "Commands waiting to be committed and applied";
+            "snapshot_build" in Seconds = self.snapshot_build_seconds, "Time to build a snapshot";
+            "snapshot_install" in Seconds = self.snapshot_install_seconds,
+                "Time to install a snapshot received from the leader";
+            "snapshot_size" in Bytes = self.snapshot_bytes, "Size of the newest snapshot";
+            "snapshot_failures" = self.snapshot_failures, "Snapshots that this replica failed to send or to receive";
+            "append_stalls" = self.append_stalls,
+                "Replication streams that the leader closed because the follower stopped acknowledging";
+            "leader_changes" = self.leader_changes, "Changes of leader that this replica has seen since it started";
+        });
     }
 
     /// Counts `commands` as pending until the guard is dropped.

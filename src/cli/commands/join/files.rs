@@ -1,7 +1,7 @@
 //! Decides where `remuda join` puts its files, and installs them with the right owners and modes.
 
 use std::fs::{self, Permissions};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, chown, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -12,12 +12,13 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::{MetricType, TypedMetric};
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 use remuda_registry::statistics::{BUCKETS_MS, Durations, Statistics};
 use remuda_registry::{JobTotals, Millis};
 
 use super::{PoolLabel, millis_to_seconds};
 use crate::metrics::cluster_wide_help;
+use crate::util::metrics::register;
 
 /// The `pool` label and one other.
 pub(super) type TwoLabels = [(&'static str, String); 2];
@@ -37,26 +38,17 @@ pub(super) struct StatisticsMetrics {
 
 impl StatisticsMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
-        let help = cluster_wide_help("Returns since the pool was created, by result: SUCCEEDED or FAILED");
-        registry.register("pool_returns", help, self.returns.clone());
-        let help =
-            cluster_wide_help("Health checks of returns since the pool was created, by result: PASSED or FAILED");
-        registry.register("pool_health_checks", help, self.health_checks.clone());
-
-        let help = cluster_wide_help("Duration of the returns since the pool was created");
-        registry.register_with_unit("pool_return", help, Unit::Seconds, self.return_seconds.clone());
-        let help = cluster_wide_help("Return latency as `remuda pool stats` shows it, by statistic: p50, p99 or max");
-        registry.register_with_unit("pool_return_latency", help, Unit::Seconds, self.return_latency.clone());
-
-        registry.register(
-            "leases",
-            cluster_wide_help("Leases granted since the pool was created"),
-            self.leases.clone(),
-        );
-        let help = cluster_wide_help("Leases granted on a worker that had been leased before");
-        registry.register("leases_reused", help, self.leases_reused.clone());
-        let help = cluster_wide_help("Ended jobs, by result: SUCCEEDED, FAILED, STOPPED, LOST or EXPIRED");
-        registry.register("jobs", help, self.jobs.clone());
+        register!(registry, cluster_wide_help, {
+            "pool_returns" = self.returns, "Returns since the pool was created, by result: SUCCEEDED or FAILED";
+            "pool_health_checks" = self.health_checks,
+                "Health checks of returns since the pool was created, by result: PASSED or FAILED";
+            "pool_return" in Seconds = self.return_seconds, "Duration of the returns since the pool was created";
+            "pool_return_latency" in Seconds = self.return_latency,
+                "Return latency as `remuda pool stats` shows it, by statistic: p50, p99 or max";
+            "leases" = self.leases, "Leases granted since the pool was created";
+            "leases_reused" = self.leases_reused, "Leases granted on a worker that had been leased before";
+            "jobs" = self.jobs, "Ended jobs, by result: SUCCEEDED, FAILED, STOPPED, LOST or EXPIRED";
+        });
     }
 
     /// Creates series in each family, so that the family appears in the generated reference manual.

@@ -5,7 +5,9 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
+
+use crate::util::metrics::register;
 
 /// Handles to the log's metrics; clones share their values.
 #[derive(Debug, Clone)]
@@ -58,32 +60,18 @@ impl LogMetrics {
     /// Registers the log's metrics under the prefix `log` in `registry`.
     pub fn register(&self, registry: &mut Registry) {
         let log = registry.sub_registry_with_prefix("log");
-        log.register("batches", "Batches written to the Raft log, synced or not", self.batches.clone());
-        log.register("syncs", "Syncs of the Raft log to disk", self.syncs.clone());
-        log.register("entries", "Entries written to the Raft log", self.entries.clone());
-        log.register("commands", "Commands in the entries written to the Raft log", self.commands.clone());
-        log.register_with_unit(
-            "written",
-            "Size of the entries written to the Raft log",
-            Unit::Bytes,
-            self.bytes.clone(),
-        );
-
-        log.register("entries_per_sync", "Entries made durable by one sync", self.entries_per_sync.clone());
-        log.register("commands_per_sync", "Commands made durable by one sync", self.commands_per_sync.clone());
-        log.register_with_unit("sync", "Duration of a sync to disk", Unit::Seconds, self.sync_seconds.clone());
-        log.register_with_unit(
-            "write",
-            "Duration of a write, without its sync",
-            Unit::Seconds,
-            self.write_seconds.clone(),
-        );
-
-        log.register("queued", "Requests waiting for the log writer", self.queued.clone());
-        log.register(
-            "cold_reads",
-            "Log entries read from disk because memory no longer held them",
-            self.cold_reads.clone(),
-        );
+        register!(log, {
+            "batches" = self.batches, "Batches written to the Raft log, synced or not";
+            "syncs" = self.syncs, "Syncs of the Raft log to disk";
+            "entries" = self.entries, "Entries written to the Raft log";
+            "commands" = self.commands, "Commands in the entries written to the Raft log";
+            "written" in Bytes = self.bytes, "Size of the entries written to the Raft log";
+            "entries_per_sync" = self.entries_per_sync, "Entries made durable by one sync";
+            "commands_per_sync" = self.commands_per_sync, "Commands made durable by one sync";
+            "sync" in Seconds = self.sync_seconds, "Duration of a sync to disk";
+            "write" in Seconds = self.write_seconds, "Duration of a write, without its sync";
+            "queued" = self.queued, "Requests waiting for the log writer";
+            "cold_reads" = self.cold_reads, "Log entries read from disk because memory no longer held them";
+        });
     }
 }
