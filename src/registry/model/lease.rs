@@ -54,7 +54,7 @@ pub struct Lease {
 }
 
 /// The outcome that a holder reports when it returns a worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum JobOutcome {
     /// The job succeeded.
     Success,
@@ -77,7 +77,7 @@ pub enum JobOutcome {
 
 /// A statement by a job or its holder that the worker is unfit for further use. Later variants take precedence over
 /// earlier ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum Declaration {
     /// The worker must not be used again. It is cleaned and then retired with the reason `DoNotReuse`.
     DoNotReuse,
@@ -108,12 +108,6 @@ impl JobOutcome {
     }
 }
 
-impl fmt::Display for Declaration {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self, f)
-    }
-}
-
 /// A request to renew one lease, as part of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewal {
@@ -140,11 +134,5 @@ impl fmt::Display for Lease {
             f.write_str(" probation")?;
         }
         Ok(())
-    }
-}
-
-impl fmt::Display for JobOutcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self, f)
     }
 }

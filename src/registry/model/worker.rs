@@ -33,7 +33,7 @@ pub use row::{EndedLease, Maintenance, Offer, Worker, WorkerState};
 pub use run::{Cleaning, ClosedRun, RunStage, StopOnly, Verdict};
 
 /// The state of a worker, without the data that belongs to it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum StateKind {
     /// The agent is cleaning and checking the worker.
     Cleaning,
@@ -54,7 +54,7 @@ pub enum StateKind {
 
 /// An input to a worker's state machine, such as the start of a lease. Together with the current state, it determines
 /// the next state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum Step {
     /// An agent registers a known worker again. Either the worker was retired because its agent stayed disconnected or
     /// withdrew it, or an operator has allowed a different agent to take it over.

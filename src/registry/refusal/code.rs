@@ -8,7 +8,7 @@ use super::Refusal;
 macro_rules! codes {
     ($($name:ident,)+) => {
         /// The kind of a [`Refusal`] without its details, as stored to answer a retried request.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
         #[allow(missing_docs, reason = "each names the refusal that documents it")]
         pub enum RefusalCode {
             $($name,)+
@@ -84,10 +84,4 @@ codes! {
     PoolHasHosts,
     ResourceInUse,
     JobIdUsed,
-}
-
-impl std::fmt::Display for RefusalCode {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        std::fmt::Debug::fmt(self, f)
-    }
 }

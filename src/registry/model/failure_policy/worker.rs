@@ -33,7 +33,7 @@ pub struct FailureRecord {
 }
 
 /// The reason why a worker in Maintenance is not retried automatically, although its fault may be temporary.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum NoRetryReason {
     /// The worker has used all the retries that its pool allows.
     RetriesSpent,

@@ -2,22 +2,7 @@
 
 use std::fmt;
 
-use super::{
-    Cause, MaintenanceReason, MoveOrigin, RetiredReason, RunStage, StateKind, Step, StopOnly, TargetState, Verdict,
-    WorkerState,
-};
-use crate::model::failure_policy::NoRetryReason;
-
-macro_rules! display_as_debug {
-    ($($name:ident),+) => {$(
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                fmt::Debug::fmt(self, f)
-            }
-        }
-    )+};
-}
-display_as_debug!(StateKind, Step, Cause, RetiredReason, TargetState, MoveOrigin, RunStage, StopOnly, NoRetryReason);
+use super::{MaintenanceReason, Verdict, WorkerState};
 
 impl fmt::Display for MaintenanceReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

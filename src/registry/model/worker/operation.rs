@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::time::LogTime;
 
 /// The state that an operator wants a worker to enter after its lease and cleaning.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum TargetState {
     /// The worker stays in Ready, which is the default for a drain.
     Ready,
@@ -53,7 +53,7 @@ pub struct Drain {
 }
 
 /// The kind of action that scheduled a state change for after the worker's lease and cleaning.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum MoveOrigin {
     /// An operator requested the state change directly.
     Operator,

@@ -18,7 +18,7 @@ use crate::model::lease::JobOutcome;
 use crate::time::{LogTime, Moment};
 
 /// The progress of a cleaning run, as reported by the agent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum RunStage {
     /// The agent has not accepted the run yet.
     Assigned,
@@ -75,7 +75,7 @@ pub struct Cleaning {
 }
 
 /// The reason why a cleaning run only stops the job and skips the other steps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum StopOnly {
     /// The holder declared the worker broken.
     Broken,
