@@ -92,6 +92,16 @@ pub enum CleaningError {
     },
 }
 
+/// The inputs that all steps of a cleaning run share.
+#[derive(Clone, Copy)]
+struct RunContext<'a> {
+    plan: &'a CleaningPlan,
+    templates: Option<&'a TemplateManager>,
+    target: &'a Target,
+    deadline: Instant,
+    cancel: &'a CancellationToken,
+}
+
 /// Runs a cleaning plan and returns its receipt.
 ///
 /// Always await the future to completion. To interrupt it, cancel the token and keep awaiting. Dropping the future
@@ -173,10 +183,11 @@ async fn run_plan_blocking(
     }
 
     let deadline = started + duration_or(plan.timeout.as_ref(), limits::DEFAULT_RUN_TIMEOUT);
-    let (mut steps, mut shared) = run_steps(plan, templates, target, deadline, cancel).await?;
+    let context = RunContext { plan, templates, target, deadline, cancel };
+    let (mut steps, mut shared) = run_steps(context).await?;
     let failed = steps.iter().find(|step| step.outcome() != Outcome::Done).map(|step| step.name.clone());
     if failed.is_none() {
-        free_disk_space(plan, target, deadline, cancel).await;
+        free_disk_space(context).await;
     }
 
     let check = health::Check::begin(plan, target);
@@ -216,7 +227,7 @@ async fn run_plan_blocking(
 
 /// Deletes the files of earlier jobs if disk space is low. The deletion may take half of the time that remains until
 /// `deadline` after subtracting the timeout of the health probes, which run later.
-async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant, cancel: &CancellationToken) {
+async fn free_disk_space(RunContext { plan, target, deadline, cancel, .. }: RunContext<'_>) {
     let host = Arc::clone(target.roots.host());
     let check_timeout = duration_or(plan.check_timeout.as_ref().filter(|_| !plan.probes.is_empty()), Duration::ZERO);
     let control = StepControl::new(deadline.saturating_duration_since(Instant::now() + check_timeout) / 2, cancel);
@@ -229,13 +240,8 @@ async fn free_disk_space(plan: &CleaningPlan, target: &Target, deadline: Instant
 
 /// Runs the cleaning plan's steps, concurrently where they are independent. Returns their results and a flag that is
 /// `true` if another worker of this agent may have caused a leftover that the steps found.
-async fn run_steps(
-    plan: &CleaningPlan,
-    templates: Option<&TemplateManager>,
-    target: &Target,
-    deadline: Instant,
-    cancel: &CancellationToken,
-) -> Result<(Vec<StepResult>, bool), CleaningError> {
+async fn run_steps(context: RunContext<'_>) -> Result<(Vec<StepResult>, bool), CleaningError> {
+    let RunContext { plan, target, deadline, cancel, .. } = context;
     let mut results: Vec<Option<StepResult>> = vec![None; plan.steps.len()];
     let mut failed: Option<&str> = None;
     let mut shared: bool = false;
@@ -262,7 +268,7 @@ async fn run_steps(
             for index in lane {
                 let planned = &plan.steps[index];
                 let step = match failed {
-                    None => step::run_step(planned, concurrent, plan, templates, target, deadline, cancel).await,
+                    None => step::run_step(planned, concurrent, context).await,
                     Some(failed) => step::FinishedStep { result: skipped_step(&planned.name, failed), shared: false },
                 };
                 if step.result.outcome() != Outcome::Done {

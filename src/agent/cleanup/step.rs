@@ -12,14 +12,13 @@ use std::time::{Duration, Instant};
 use remuda_wire::v1::step::Kind;
 use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{CleaningPlan, Step, StepResult};
-use tokio_util::sync::CancellationToken;
 
-use super::{caches, files, ipc, limits, marker, owned_files, reset, results, sockets, unmount};
+use super::{RunContext, caches, files, ipc, limits, marker, owned_files, reset, results, sockets, unmount};
 use crate::host::job_access::HostWriteAccess;
 use crate::os::mounts::Stacks;
 use crate::processes::{ProcessSearchScope, StepControl, StepError, StepTally, Target, spawn_blocking_in_span};
 use crate::residue::{SnapshotScope, baseline, installed};
-use crate::rootfs::{RootCheck, RootReport, TemplateManager};
+use crate::rootfs::{RootCheck, RootReport};
 use crate::supervisor::commands;
 use crate::{directories, failpoint, processes};
 
@@ -54,20 +53,13 @@ pub(super) struct FinishedStep {
 
 /// Runs one step, with retries. `concurrent` is `true` if other steps run at the same time.
 #[tracing::instrument(name = "step", level = "error", skip_all, fields(step = step.name))]
-pub(super) async fn run_step(
-    step: &Step,
-    concurrent: bool,
-    plan: &CleaningPlan,
-    templates: Option<&TemplateManager>,
-    target: &Target,
-    deadline: Instant,
-    cancel: &CancellationToken,
-) -> FinishedStep {
+pub(super) async fn run_step(step: &Step, concurrent: bool, context: RunContext<'_>) -> FinishedStep {
+    let RunContext { target, deadline, cancel, .. } = context;
     let started = Instant::now();
     let step_timeout = crate::processes::duration_or(step.timeout.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
     let mut total = match step.kind() {
         // The step's own timeout starts afterwards, so large results cannot make it fail.
-        Kind::Stop => collect_results(plan, target, deadline, cancel).await,
+        Kind::Stop => collect_results(context).await,
         _ => StepTally::default(),
     };
 
@@ -76,7 +68,7 @@ pub(super) async fn run_step(
         tries += 1;
         let timeout = step_timeout.min(deadline.saturating_duration_since(Instant::now()));
         let control = StepControl::new(timeout, cancel);
-        let (ended, tally) = attempt_step(step, concurrent, plan, templates, target, &control).await;
+        let (ended, tally) = attempt_step(step, concurrent, context, &control).await;
         total.evidence.merge(tally.evidence);
         total.removed += tally.removed;
         total.left = tally.left;
@@ -140,12 +132,7 @@ pub(super) async fn run_step(
 
 /// Collects the result files of the worker's last job, if it was a detached job whose results have not been collected
 /// yet.
-async fn collect_results(
-    plan: &CleaningPlan,
-    target: &Target,
-    deadline: Instant,
-    cancel: &CancellationToken,
-) -> StepTally {
+async fn collect_results(RunContext { plan, target, deadline, cancel, .. }: RunContext<'_>) -> StepTally {
     let epochs = target.roots.epochs().unwrap_or_default();
     let mut leases =
         epochs.into_iter().rev().filter(|epoch| *epoch <= target.run).map(|epoch| target.roots.lease(epoch));
@@ -159,9 +146,7 @@ async fn collect_results(
 async fn attempt_step(
     step: &Step,
     concurrent: bool,
-    plan: &CleaningPlan,
-    templates: Option<&TemplateManager>,
-    target: &Target,
+    RunContext { plan, templates, target, .. }: RunContext<'_>,
     control: &StepControl,
 ) -> (Result<(), StepError>, StepTally) {
     match Kind::try_from(step.kind) {
@@ -211,7 +196,6 @@ async fn attempt_step(
 impl BlockingStep {
     fn new(kind: Kind, plan: &CleaningPlan, target: &Target, control: &StepControl) -> Self {
         let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
-        let directories = plan.folders.clone();
         let snapshot_scope = SnapshotScope::from_plan(plan);
         let wait = match () {
             () if snapshot_scope.limits_disk_growth() => files::DeletionWait::ForAll,
@@ -224,7 +208,7 @@ impl BlockingStep {
             target: target.clone(),
             kind,
             grace,
-            folders: directories,
+            folders: plan.folders.clone(),
             snapshot_scope,
             wait,
             cache_bytes: plan.cache_bytes,
