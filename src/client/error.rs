@@ -141,6 +141,12 @@ impl Error {
         Self::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, message).with_fact("unreachable", "agent")
     }
 
+    /// Returns the error for a request that the agent of `worker` is too old for. `shortcoming` describes its release.
+    pub(crate) fn agent_too_old(worker: &crate::WorkerId, shortcoming: &str) -> Self {
+        let message = format!("the agent of {worker} runs an earlier release, which {shortcoming}");
+        Self::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message)
+    }
+
     /// Returns the error for a command or a file copy on a worker that can only be leased.
     pub(crate) fn commands_disabled(worker: &crate::name::WorkerId) -> Self {
         let message = format!("{worker} can only be leased: its agent has `commands = false`");

@@ -177,8 +177,7 @@ impl Execution {
             return Ok(Self { timeout: Some(timeout), ..self });
         }
 
-        let message = format!("the agent of {} runs an earlier release, which has no timeouts", self.key.worker);
-        Err(Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
+        Err(Error::agent_too_old(&self.key.worker, "has no timeouts"))
     }
 
     /// Sets how long to wait for an unreachable agent. Unlike the client's limit for silent hosts, this one also
@@ -252,11 +251,7 @@ impl Execution {
         if response.copies {
             return Ok(response);
         }
-        let message = format!(
-            "the agent of {} runs an earlier release, which only supports UTF-8 command arguments",
-            self.key.worker
-        );
-        Err(Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
+        Err(Error::agent_too_old(&self.key.worker, "only supports UTF-8 command arguments"))
     }
 
     /// Asks the worker's agent to copy files instead of running a command. This requires a handle from
@@ -310,10 +305,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn signal(&self, signal: i32) -> Result<(), Error> {
-        let (lease, execution) = self.command_reference();
-        let request = SignalExecutionRequest { lease, execution, signal, ..Default::default() };
-        self.call(&request, async |mut agent, r| agent.signal_execution(r).await).await?;
-        Ok(())
+        self.send_signal(SignalExecutionRequest { signal, ..Default::default() }).await
     }
 
     /// Sends a signal to the command's outermost processes that handle it, but not to their children. The whole process
@@ -322,10 +314,7 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn signal_process(&self, signal: i32) -> Result<(), Error> {
-        let (lease, execution) = self.command_reference();
-        let request = SignalExecutionRequest { lease, execution, signal, process_only: true, ..Default::default() };
-        self.call(&request, async |mut agent, r| agent.signal_execution(r).await).await?;
-        Ok(())
+        self.send_signal(SignalExecutionRequest { signal, process_only: true, ..Default::default() }).await
     }
 
     /// Closes the selected output streams. As in a shell pipeline, the command receives `SIGPIPE` the next time it
@@ -334,16 +323,13 @@ impl Execution {
     /// # Errors
     /// Fails if the agent refuses the request or cannot be reached.
     pub async fn close_output(&self, stdout: bool, stderr: bool) -> Result<(), Error> {
+        let closing = SignalExecutionRequest { close_stdout: stdout, close_stderr: stderr, ..Default::default() };
+        self.send_signal(SignalExecutionRequest { signal: limits::SIGPIPE, ..closing }).await
+    }
+
+    async fn send_signal(&self, request: SignalExecutionRequest) -> Result<(), Error> {
         let (lease, execution) = self.command_reference();
-        let signal = limits::SIGPIPE;
-        let request = SignalExecutionRequest {
-            lease,
-            execution,
-            signal,
-            close_stdout: stdout,
-            close_stderr: stderr,
-            process_only: false,
-        };
+        let request = SignalExecutionRequest { lease, execution, ..request };
         self.call(&request, async |mut agent, r| agent.signal_execution(r).await).await?;
         Ok(())
     }

@@ -16,7 +16,7 @@ use tonic::{Code, Response, Status};
 use crate::agent::{AGENT_ADDRESS, name_agent};
 use crate::client::Client;
 use crate::endpoints;
-use crate::error::{Error, Outcome, reason};
+use crate::error::Error;
 use crate::execution::lease_proof;
 use crate::lease::{LeaseKey, Secret};
 use crate::name::WorkerId;
@@ -215,11 +215,7 @@ impl Logs {
         match response.map_err(|_| self.as_unreachable(Error::agent_unreachable("the call timed out")))? {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
-                let message = format!(
-                    "the agent of {} runs an earlier release, which does not support reading a job's output",
-                    self.key.worker
-                );
-                Err(Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message))
+                Err(Error::agent_too_old(&self.key.worker, "does not support reading a job's output"))
             }
             Err(status) => {
                 let error = Error::from_status(&status);

@@ -20,3 +20,8 @@ pub fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
 pub fn with_context(subject: impl Display, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{subject}: {error}"))
 }
+
+/// Returns the error for a file whose contents are malformed.
+pub fn invalid_data_error(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, cause)
+}

@@ -13,6 +13,7 @@ use remuda_registry::job::JobIdUser;
 use remuda_registry::limits::WAITERS_PER_POOL_MAX;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{Outcome, Revision};
+use remuda_wire::convert::request::format_request_id;
 use remuda_wire::convert::{Violations, upper_snake_case};
 use remuda_wire::name;
 use remuda_wire::reasons::{self, DOMAIN, Effect, Reason};
@@ -345,10 +346,6 @@ fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
         | Refusal::TokenRevoked { account } => failure.with("account", account),
         _ => failure,
     }
-}
-
-fn format_request_id(request: &remuda_registry::RequestId) -> String {
-    remuda_wire::convert::request::format_request_id(request)
 }
 
 fn with_worker(failure: Failure, worker: &remuda_registry::WorkerId) -> Failure {

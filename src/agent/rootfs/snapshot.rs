@@ -33,6 +33,7 @@ use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Stat, Timespec, Time
 use rustix::io::Errno;
 
 use super::owners::id_in_template;
+use crate::directories::caches::open_directory;
 use crate::os::{open, packages};
 use crate::processes::{StepControl, StepError};
 use crate::transfer::copy_content;
@@ -338,10 +339,6 @@ fn is_service_data(path: &Path, stat: &Stat) -> bool {
 
 fn has_component(path: &Path, names: &[&str]) -> bool {
     path.iter().any(|part| names.iter().any(|name| part == *name))
-}
-
-fn open_directory(parent: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
-    crate::directories::caches::open_directory(parent, name)
 }
 
 /// Copies a file into `directory` with its holes, owner, mode, modification time and capabilities.

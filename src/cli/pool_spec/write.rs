@@ -115,7 +115,7 @@ fn has_hooks(spec: &PoolSpec) -> bool {
     spec.cleaning.as_ref().is_some_and(|it| it.hooks.is_some() || it.reset.is_some() || it.baseline.is_some())
 }
 
-fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
+pub(crate) fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
     let mut message = empty_spec();
     message.transcode_from(spec).expect("a PoolSpec matches its own descriptor");
     message

@@ -15,7 +15,7 @@ use crate::agent::{AgentOutage, name_agent};
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::confidentiality::is_loopback;
-use crate::error::{Error, Outcome, reason};
+use crate::error::Error;
 use crate::lease::LeaseKey;
 use crate::retry::CallOptions;
 
@@ -48,20 +48,12 @@ impl Execution {
             return error.with_reason(reasons::STALE_LEASE.name, Code::FailedPrecondition, message);
         }
         if self.key.secret.is_visit() && error.is(reasons::WRONG_SECRET.name) {
-            let message = format!(
-                "the agent of {} runs an earlier release, which does not support visiting a job without its lease",
-                self.key.worker
-            );
-            return Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message);
+            return Error::agent_too_old(&self.key.worker, "does not support visiting a job without its lease");
         }
         if self.id.is_none() || !error.violations().iter().any(|violation| violation.field == "lease") {
             return error;
         }
-        let message = format!(
-            "the agent of {} runs an earlier release, which supports only one command per lease",
-            self.key.worker
-        );
-        Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message)
+        Error::agent_too_old(&self.key.worker, "supports only one command per lease")
     }
 
     pub(super) fn agent_client(&self) -> Result<ExecutionServiceClient<Channel>, Error> {

@@ -15,7 +15,7 @@ use super::lease_proof;
 use crate::acquire::Acquire;
 use crate::client::Client;
 use crate::confidentiality::transport_is_private;
-use crate::error::{Error, Outcome, reason};
+use crate::error::Error;
 use crate::lease::LeaseKey;
 pub use logins::RegistryLogin;
 
@@ -108,11 +108,7 @@ impl Client {
                     return Err(Error::invalid(message));
                 }
                 Err(error) if error.code() == Code::Unimplemented => {
-                    let message = format!(
-                        "the agent of {} runs an earlier release, which cannot choose a job's image or network",
-                        key.worker
-                    );
-                    return Err(Error::local(reason::AGENT_TOO_OLD, Code::Unimplemented, Outcome::Absent, message));
+                    return Err(Error::agent_too_old(&key.worker, "cannot choose a job's image or network"));
                 }
                 Err(error) => return Err(error),
             };

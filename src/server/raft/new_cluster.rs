@@ -26,6 +26,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use openraft::storage::RaftLogStorage;
+use remuda_daemon::io_errors::invalid_data_error;
 use remuda_daemon::locked_file::LockedFile;
 use remuda_registry::{ClockBehind, ClusterId, NewCluster, Revision, State};
 use remuda_transport::Dialer;
@@ -219,8 +220,4 @@ fn write_rows(database: &Database, state: &mut State, record: &mut AppliedRecord
     let changes = state.take_changes();
     record.digest = state.digest();
     database.write(&changes, record)
-}
-
-fn invalid_data_error(text: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, text.into())
 }

@@ -16,6 +16,7 @@ use remuda_wire::v1::{CreatePoolRequest, PoolSpec};
 
 use super::page::{Page, capitalize, inline_code, to_markdown_sentence};
 use crate::output::{API_DESCRIPTORS, NamedMessage as _};
+use crate::pool_spec::write::to_dynamic_message;
 use crate::pool_spec::{self, DURATION_TYPE_NAME};
 
 const PAGE_INTRO: &str = "\
@@ -203,13 +204,6 @@ fn default_values() -> DefaultValues {
         collect_defaults(&to_dynamic_message(&pool.spec), &to_dynamic_message(&with_defaults), &mut defaults);
     }
     defaults
-}
-
-fn to_dynamic_message(spec: &PoolSpec) -> DynamicMessage {
-    let descriptor = API_DESCRIPTORS.get_message_by_name(PoolSpec::NAME).expect("the spec is in the descriptors");
-    let mut message = DynamicMessage::new(descriptor);
-    message.transcode_from(spec).expect("a PoolSpec matches its own descriptor");
-    message
 }
 
 /// Records as defaults the fields that are set in `with_defaults` but were omitted from `given`.

@@ -15,6 +15,8 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use remuda_daemon::io_errors::invalid_data_error;
+
 use super::manifest::{CHUNK_BYTES, FileEntry, MANIFEST, Manifest, SnapshotDir};
 
 /// The size of a tar block in bytes.
@@ -224,10 +226,6 @@ fn explain_truncation(error: io::Error) -> io::Error {
     } else {
         error
     }
-}
-
-fn invalid_data_error(text: String) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, text)
 }
 
 #[cfg(test)]

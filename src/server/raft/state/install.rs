@@ -21,6 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use remuda_daemon::io_errors::invalid_data_error;
 use remuda_registry::{Revision, State};
 
 use super::checkpoint::replace_newest;
@@ -187,8 +188,4 @@ fn swap_state(shared: &Shared, new_database: CurrentDatabase, state: State, reco
     old.database.retire();
     shared.sink.jumped(revision);
     shared.applied.send_replace(Applied { revision, term });
-}
-
-fn invalid_data_error(text: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, text)
 }

@@ -10,6 +10,7 @@
 use std::io;
 
 use bytes::{Buf, Bytes};
+use remuda_daemon::io_errors::invalid_data_error;
 use remuda_registry::Digest;
 
 use crate::raft::log::encoding::{DecodeError, finish, put_log_id, put_membership, take_log_id, take_membership};
@@ -123,10 +124,6 @@ fn check_format(input: &mut Bytes) -> Result<(), DecodeError> {
         Ok(value) => Err(DecodeError::Unknown { what: "row format", value: value.into() }),
         Err(_) => Err(DecodeError::Short("the row format")),
     }
-}
-
-fn invalid_data_error(error: DecodeError) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 #[cfg(test)]
