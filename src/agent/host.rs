@@ -147,7 +147,6 @@ impl Host {
 
         let state_fd = covering_mounts::open_directory(&state)?;
         let operator_mounts = Mutex::new(record::read(&state.join("mounted.json"))?.unwrap_or_default());
-        let served_workers = Mutex::default();
         let host = Self {
             archive: Archive::new(&state, launcher.output_bytes(), switches.job_defaults().output_kept),
             state,
@@ -158,7 +157,7 @@ impl Host {
             record,
             state_fd,
             operator_mounts,
-            served_workers,
+            served_workers: Mutex::default(),
             enforcement,
             distance: Arc::default(),
         };

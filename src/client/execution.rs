@@ -272,13 +272,11 @@ impl Execution {
 
     fn base_execute_request(&self) -> ExecuteRequest {
         let (lease, execution) = self.command_reference();
-        let merge_output = self.merge_output;
-        let terminal = self.terminal;
         ExecuteRequest {
             lease,
             execution,
-            merge_output,
-            terminal,
+            merge_output: self.merge_output,
+            terminal: self.terminal,
             folder: self.directory.clone(),
             no_cache: self.no_cache,
             timeout: self.timeout.and_then(|timeout| timeout.try_into().ok()),

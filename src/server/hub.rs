@@ -135,9 +135,7 @@ impl Hub {
     /// Creates a subscription that is notified of events about the workers, sessions and queued acquires in `keys`.
     pub fn inbox(self: &Arc<Self>, keys: Vec<Key>) -> Arc<Inbox> {
         let hub = Arc::downgrade(self);
-        let dirty = Mutex::default();
-        let woken = Notify::new();
-        let inbox = Arc::new(Inbox { hub, keys, dirty, woken });
+        let inbox = Arc::new(Inbox { hub, keys, dirty: Mutex::default(), woken: Notify::new() });
         let mut inboxes = self.inboxes.lock();
         for key in &inbox.keys {
             inboxes.entry(key.clone()).or_default().push(Arc::downgrade(&inbox));

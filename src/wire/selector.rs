@@ -75,8 +75,7 @@ type ParseResult<T> = Result<T, ErrMode<ContextError>>;
 pub fn parse(text: &str) -> Result<Selector, SelectorError> {
     if text.len() > limits::TEXT_BYTES_MAX {
         let found = text.len();
-        let max = limits::TEXT_BYTES_MAX;
-        return Err(SelectorError::TooBig { what: "bytes", found, max });
+        return Err(SelectorError::TooBig { what: "bytes", found, max: limits::TEXT_BYTES_MAX });
     }
 
     let requirements = selector.parse(text).map_err(|refused| SelectorError::Malformed {

@@ -485,8 +485,7 @@ fn create_job_directories_for_root(lease: &LeasePaths, root: LeaseRootFs) -> io:
     rustix::fs::chmod(lease.work(), Mode::from_raw_mode(0o755))?;
     let uid = lease.roots().uid();
     let memory = root.spec.memory.clone();
-    let cpus = root.spec.cpus.clone();
-    Ok(Containment { uid, memory, cpus, root: Some(Box::new(root)), ..Containment::default() })
+    Ok(Containment { uid, memory, cpus: root.spec.cpus.clone(), root: Some(Box::new(root)), ..Containment::default() })
 }
 
 /// Makes a job's user the owner of the extra directories that its pool configures, and returns those that exist.

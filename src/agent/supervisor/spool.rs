@@ -58,7 +58,6 @@ impl SpoolWriter {
     pub(crate) fn open(stream: &Path, segment: u64, limit: u64) -> io::Result<Self> {
         let end = end_offset(stream)?;
         let stream = stream.to_path_buf();
-        let reader_timeout = Duration::ZERO;
         Ok(Self {
             stream,
             current: None,
@@ -67,7 +66,7 @@ impl SpoolWriter {
             segment,
             limit,
             has_room: false,
-            reader_timeout,
+            reader_timeout: Duration::ZERO,
             unread_since: None,
         })
     }

@@ -58,8 +58,7 @@ pub(crate) async fn run_pool_command(context: &Context, command: PoolCommand) ->
         }
         PoolCommand::JobKeys(args) => {
             let pool = names::full_pool_name(&args.pool);
-            let fenced = args.fenced;
-            let request = v1::ListJobKeysRequest { pool, fenced, page_size: 1000, ..Default::default() };
+            let request = v1::ListJobKeysRequest { pool, fenced: args.fenced, page_size: 1000, ..Default::default() };
             output::print(format, &context.client()?.list(request).await?)
         }
         PoolCommand::Unfence(args) => {

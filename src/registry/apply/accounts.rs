@@ -70,16 +70,12 @@ impl Entry<'_> {
             *uses -= 1;
         }
 
-        let secret = new_account.secret;
-        let role = new_account.role;
-        let pools = new_account.pools.clone();
-        let uses = new_account.uses;
         let account = Account {
-            secret,
-            role,
-            pools,
+            secret: new_account.secret,
+            role: new_account.role,
+            pools: new_account.pools.clone(),
             expires_at,
-            uses,
+            uses: new_account.uses,
             actor: new_account.actor.clone(),
             made: self.moment,
             extensions: Default::default(),

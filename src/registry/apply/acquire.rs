@@ -98,8 +98,7 @@ impl Entry<'_> {
         let index = self.state.index.pools.get(&pool).expect("every pool has an index");
         if acquire.wait == Millis(0) {
             let selector = acquire.selector.to_string();
-            let waiting = index.waiting;
-            return Err(Refusal::NoAvailableWorker { pool, selector, waiting });
+            return Err(Refusal::NoAvailableWorker { pool, selector, waiting: index.waiting });
         }
 
         self.check_queue_limits(acquire, index, key)
@@ -133,8 +132,7 @@ impl Entry<'_> {
         self.state.add_waiter(row, count);
 
         let pool = acquire.pool.clone();
-        let job = acquire.job.clone();
-        self.emit_event(EventKind::WaiterQueued { pool, waiter, job, request });
+        self.emit_event(EventKind::WaiterQueued { pool, waiter, job: acquire.job.clone(), request });
         Outcome::Queued { waiter, expires_at }
     }
 
@@ -196,8 +194,7 @@ impl Entry<'_> {
                 self.check_outcome_capacity(request, 0)?;
                 let lives_until = not_after.max(self.now() + limits::REQUEST_LINGER);
                 let record = Record::Cancelled;
-                let revision = self.moment.revision;
-                let row = OutcomeRow { identity: None, not_after, lives_until, record, revision };
+                let row = OutcomeRow { identity: None, not_after, lives_until, record, revision: self.moment.revision };
                 self.state.put_outcome(request, row);
                 PriorState::Unseen
             }

@@ -268,9 +268,7 @@ impl Entry<'_> {
         self.state.set_breaker(pool, culprit.clone(), breaker);
         if let (Culprit::Probe(probe), Some(_)) = (culprit, since) {
             let pool = pool.clone();
-            let actor = actor.clone();
-            let because = because.clone();
-            self.emit_event(EventKind::ProbeResumed { pool, probe, actor, because });
+            self.emit_event(EventKind::ProbeResumed { pool, probe, actor: actor.clone(), because: because.clone() });
         }
     }
 }

@@ -146,8 +146,7 @@ impl Entry<'_> {
         let deadline = granted.max(self.now() + within);
 
         let actor = audit.actor.clone();
-        let because = audit.reason.clone();
-        self.emit_worker_note(id, Note::Draining { deadline, then, actor, because });
+        self.emit_worker_note(id, Note::Draining { deadline, then, actor, because: audit.reason.clone() });
         deadline
     }
 

@@ -54,9 +54,7 @@ impl Entry<'_> {
         let now = self.now();
         let not_before = cleaning.not_before;
         if *stage <= cleaning.stage {
-            let stage = cleaning.stage;
-            let deadline = cleaning.deadline;
-            return Ok(RunStatus { worker: id.clone(), run: *run, stage, deadline });
+            return Ok(RunStatus { worker: id.clone(), run: *run, stage: cleaning.stage, deadline: cleaning.deadline });
         }
         if *stage == RunStage::Started && now < not_before {
             return Err(Refusal::RunBacksOff { worker: id.clone(), run: *run, not_before });

@@ -279,9 +279,7 @@ fn check_agent_identity(agent: &Agent, request: &OpenSession) -> Result<(), Refu
         return Err(Refusal::AgentDuplicated { agent: id() });
     }
     if request.incarnation <= agent.incarnation {
-        let presented = request.incarnation;
-        let last = agent.incarnation;
-        return Err(Refusal::StaleIncarnation { agent: id(), presented, last });
+        return Err(Refusal::StaleIncarnation { agent: id(), presented: request.incarnation, last: agent.incarnation });
     }
     Ok(())
 }

@@ -66,16 +66,13 @@ impl Account {
     /// Creates the tombstone of a removed agent account, which stops the agent from rejoining on its own. No token
     /// matches the tombstone's hash.
     pub fn removed(made: Moment, expires_at: Option<LogTime>) -> Self {
-        let secret = SecretHash::default();
-        let pools = Scope::default();
-        let actor = Arc::default();
         Self {
-            secret,
+            secret: SecretHash::default(),
             role: Role::Agent,
-            pools,
+            pools: Scope::default(),
             expires_at,
             uses: None,
-            actor,
+            actor: Arc::default(),
             made,
             extensions: Extensions::default(),
         }

@@ -115,12 +115,11 @@ impl Buildkite {
         let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
 
         let url = url.as_str().trim_end_matches('/').to_owned();
-        let queue = settings.queue.clone();
         Ok(Self {
             http,
             url,
             token,
-            queue,
+            queue: settings.queue.clone(),
             tags,
             stack,
             is_registered: Cell::new(false),

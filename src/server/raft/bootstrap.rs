@@ -285,8 +285,7 @@ fn decide_cluster_creation(me: &Introduction, founders: &Founders, answers: &Ans
         };
 
         let peer = answer.peer_endpoint.clone();
-        let client = answer.client_endpoint.clone();
-        members.insert(*id, Member { peer, client, store_id });
+        members.insert(*id, Member { peer, client: answer.client_endpoint.clone(), store_id });
     }
 
     let Some(own) = own else {

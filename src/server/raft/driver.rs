@@ -45,10 +45,9 @@ pub(super) async fn run(node: Node) {
     let mut applied = node.applied();
     let mut stop = node.inner.stop.subscribe();
     let mut ticks = ticks::aligned_interval(TICK);
-    let membership = StoredMembership::default();
     let mut driver = Driver {
         node,
-        membership,
+        membership: StoredMembership::default(),
         bootstrap: None,
         proposed_at: None,
         last_leader_term: None,

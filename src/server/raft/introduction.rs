@@ -121,8 +121,7 @@ pub type Answers = BTreeMap<String, Result<peer::IdentifyResponse, String>>;
 pub async fn ask(me: &Introduction, endpoint: &str, channels: &Channels) -> Result<peer::IdentifyResponse, String> {
     let mut client = channels.client(endpoint, Purpose::Node).map_err(|error| error.to_string())?;
     let replica_id = me.identity.replica;
-    let store_id = me.identity.store.to_string();
-    let caller = peer::Caller { replica_id, store_id, ..Default::default() };
+    let caller = peer::Caller { replica_id, store_id: me.identity.store.to_string(), ..Default::default() };
     let call = client.identify(peer::IdentifyRequest { caller: Some(caller), peer_endpoint: me.peer.clone() });
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, call).await.map_err(|_| "no answer in time".to_owned())?;
     answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())

@@ -197,8 +197,7 @@ impl PreviousCluster {
 
         let last = log_id(self.state.group().term, self.state.revision().0);
         let peer = replica.peer.clone();
-        let client = replica.client.clone();
-        let member = Member { peer, client, store_id: self.directory.identity().store };
+        let member = Member { peer, client: replica.client.clone(), store_id: self.directory.identity().store };
         let membership = Membership::new(vec![[replica.id].into()], BTreeMap::from([(replica.id, member)]));
         let membership = membership.expect("a membership whose only voter is a member is valid");
         self.record.last_applied = Some(last);

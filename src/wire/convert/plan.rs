@@ -77,8 +77,7 @@ pub(crate) fn step_from_proto(violations: &mut Violations, field: &str, step: &v
         step_parameters::parameters_from_proto(violations, field, step, &kind, post_condition);
     let name = Arc::from(step.name.as_str());
     let retries = step.retries;
-    let from_attempt = step.from_attempt;
-    Some(PlanStep { name, kind, timeout, retries, from_attempt, post_condition, parameters })
+    Some(PlanStep { name, kind, timeout, retries, from_attempt: step.from_attempt, post_condition, parameters })
 }
 
 /// Returns `true` if `name` is a valid name for a step, probe or hook: `[a-z][a-z0-9-]{0,30}`.
@@ -97,8 +96,7 @@ pub(crate) fn steps_to_proto(steps: &[PlanStep]) -> Vec<v1::Step> {
         let kind = step_kind_to_proto(&step.kind).into();
         let timeout = Some(duration(step.timeout));
         let retries = step.retries;
-        let from_attempt = step.from_attempt;
-        v1::Step { name, kind, timeout, retries, command, webhook, baseline, from_attempt }
+        v1::Step { name, kind, timeout, retries, command, webhook, baseline, from_attempt: step.from_attempt }
     };
     steps.iter().map(out).collect()
 }

@@ -186,8 +186,7 @@ pub fn cordon_to_proto(worker: &Worker) -> Option<v1::Cordon> {
         .or(drained)
         .unwrap_or_default();
     let actor = audit.actor.to_string();
-    let reason = audit.reason.to_string();
-    Some(v1::Cordon { actor, reason, drain_deadline_ms: deadline, then })
+    Some(v1::Cordon { actor, reason: audit.reason.to_string(), drain_deadline_ms: deadline, then })
 }
 
 fn maintenance_to_proto(maintenance: &Maintenance, evidence: String) -> v1::Maintenance {

@@ -74,8 +74,7 @@ impl EventReader {
     /// Reads all events that are currently available.
     pub(super) async fn read_available(&mut self) -> Result<(), Failure> {
         let parent = self.pool.clone();
-        let from = self.from.clone();
-        let options = WatchOptions { parent, from, no_follow: true, ..Default::default() };
+        let options = WatchOptions { parent, from: self.from.clone(), no_follow: true, ..Default::default() };
         let mut changes = self.client.watch(options);
         while let Some(part) = changes.next().await {
             match part? {
@@ -117,8 +116,7 @@ fn to_lease_event(event: &v1::Event) -> Option<LeaseEvent> {
         _ => return None,
     };
     let worker = event.worker.clone();
-    let job = event.job_id.clone();
-    Some(LeaseEvent { revision: event.revision, what: kind, worker, epoch: event.epoch, job })
+    Some(LeaseEvent { revision: event.revision, what: kind, worker, epoch: event.epoch, job: event.job_id.clone() })
 }
 
 #[cfg(test)]

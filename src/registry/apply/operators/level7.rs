@@ -34,9 +34,7 @@ impl Entry<'_> {
     }
 
     fn cordon_worker_before_level_8(&mut self, id: &WorkerId, audit: AuditInfo) {
-        let actor = audit.actor.clone();
-        let because = audit.reason.clone();
-        self.emit_worker_note(id, Note::Cordoned { actor, because });
+        self.emit_worker_note(id, Note::Cordoned { actor: audit.actor.clone(), because: audit.reason.clone() });
         self.withdraw_from_available(id);
         self.state.change_worker(id, |worker| worker.set_cordon(audit));
     }
