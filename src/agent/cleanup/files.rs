@@ -39,12 +39,8 @@ use crate::os::{mounts, open};
 use crate::processes::{StepControl, StepError, StepTally};
 use crate::residue::baseline;
 
-mod limits {
-    use std::time::Duration;
-
-    /// How long a cleaning run waits for files to be deleted. The files of most jobs can be deleted within this time.
-    pub(super) const BRIEF_DELETION_TIMEOUT: Duration = Duration::from_millis(100);
-}
+/// How long a cleaning run waits for files to be deleted. The files of most jobs can be deleted within this time.
+const BRIEF_DELETION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The entries that the agent itself creates in a worker's directory.
 const AGENT_CREATED_ENTRIES: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept", b"baseline.json"];
@@ -273,7 +269,7 @@ impl<'a> LeaseFileRemoval<'a> {
 
         let time = match if can_defer && !is_disk_space_low(&top) { self.wait } else { DeletionWait::ForAll } {
             DeletionWait::ForAll => self.control.time_left(),
-            DeletionWait::Briefly => limits::BRIEF_DELETION_TIMEOUT.min(self.control.time_left()),
+            DeletionWait::Briefly => BRIEF_DELETION_TIMEOUT.min(self.control.time_left()),
             DeletionWait::ForNone => Duration::ZERO,
         };
 

@@ -11,7 +11,7 @@
 //!
 //! # Invariants
 //!
-//! * Anything other than a regular file is opened only with `O_PATH`. At most [`limits::MAX_MARKER_BYTES`] bytes are
+//! * Anything other than a regular file is opened only with `O_PATH`. At most [`MAX_MARKER_BYTES`] bytes are
 //!   read.
 //! * An invalid claim never fails a step.
 
@@ -32,11 +32,9 @@ use crate::os::{open, record};
 /// the worker is broken or must not be reused.
 const RESUMED_MARKER: &str = "resumed";
 
-mod limits {
-    /// The number of bytes read from a marker file: enough for the longest keyword and a newline, and to detect extra
-    /// content.
-    pub(super) const MAX_MARKER_BYTES: u64 = 32;
-}
+/// The number of bytes read from a marker file: enough for the longest keyword and a newline, and to detect extra
+/// content.
+const MAX_MARKER_BYTES: u64 = 32;
 
 /// A job's declaration that its worker is broken or must not be reused, with the epoch of the job's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,7 +129,7 @@ fn read_unfit_marker(lease: &LeasePaths) -> Option<String> {
     let directory = open::open_directory(&lease.work(), openat2).ok().flatten()?;
     let file = open_unfit_marker(directory.as_fd(), openat2)?;
     let mut bytes = Vec::new();
-    File::from(file).take(limits::MAX_MARKER_BYTES).read_to_end(&mut bytes).ok()?;
+    File::from(file).take(MAX_MARKER_BYTES).read_to_end(&mut bytes).ok()?;
     parse_declaration(&bytes)?;
     String::from_utf8(bytes).ok()
 }

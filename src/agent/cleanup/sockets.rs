@@ -3,18 +3,14 @@
 //! A socket closes when the last process that holds it exits. If a socket was passed to a process outside the job, the
 //! socket and the process are reported but left alone. Socket files are removed with their directories.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::os::process;
 use crate::processes::{Backoff, ProcessSearchScope, StepControl, StepError, StepTally, kill_remaining_processes};
 use crate::residue::listeners;
 
-mod limits {
-    use std::time::Duration;
-
-    /// How long to wait for the kernel to close the sockets of a killed process.
-    pub(super) const SOCKET_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
-}
+/// How long to wait for the kernel to close the sockets of a killed process.
+const SOCKET_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Closes the listening sockets of the user `uid` by killing that user's processes. Sockets that remain open are
 /// counted in `tally`.
@@ -77,7 +73,7 @@ pub(super) fn socket_close_waiter(control: &StepControl) -> impl FnMut() -> Resu
         if has_timed_out {
             return Ok(false);
         }
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + limits::SOCKET_CLOSE_TIMEOUT);
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + SOCKET_CLOSE_TIMEOUT);
         backoff.wait(control)?;
         has_timed_out = Instant::now() >= deadline;
         Ok(true)
@@ -95,7 +91,7 @@ mod tests {
     #[test]
     fn slow_scans_do_not_use_up_the_time_for_closing_sockets() {
         let control = StepControl::new(Duration::from_secs(60), &CancellationToken::new());
-        let slow_scan = || std::thread::sleep(limits::SOCKET_CLOSE_TIMEOUT);
+        let slow_scan = || std::thread::sleep(SOCKET_CLOSE_TIMEOUT);
         let mut should_retry = socket_close_waiter(&control);
         slow_scan();
         let first_scan_ended = Instant::now();
@@ -104,6 +100,6 @@ mod tests {
             last_scan_began = Instant::now();
             slow_scan();
         }
-        assert!(last_scan_began - first_scan_ended >= limits::SOCKET_CLOSE_TIMEOUT);
+        assert!(last_scan_began - first_scan_ended >= SOCKET_CLOSE_TIMEOUT);
     }
 }

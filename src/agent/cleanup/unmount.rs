@@ -24,13 +24,9 @@ use crate::os::mounts;
 use crate::os::mounts::{Mount, Stacks};
 use crate::processes::{Backoff, StepControl, StepError, StepTally};
 
-mod limits {
-    use std::time::Duration;
-
-    /// How long a busy mount is retried before it is detached lazily. It is usually kept busy by a process that is
-    /// about to exit.
-    pub(super) const BUSY_MOUNT_TIMEOUT: Duration = Duration::from_millis(300);
-}
+/// How long a busy mount is retried before it is detached lazily. It is usually kept busy by a process that is
+/// about to exit.
+const BUSY_MOUNT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Unmounts what jobs left mounted below the worker's directory, and at or below the pool's extra `directories`. In the
 /// latter, it keeps the `baseline_mounts`, which the host's operator made.
@@ -113,9 +109,5 @@ fn unmount_error(shown: &str, error: Errno) -> io::Error {
 }
 
 fn unmount_flags(waited: Duration) -> UnmountFlags {
-    if waited < limits::BUSY_MOUNT_TIMEOUT {
-        UnmountFlags::NOFOLLOW
-    } else {
-        UnmountFlags::NOFOLLOW | UnmountFlags::DETACH
-    }
+    if waited < BUSY_MOUNT_TIMEOUT { UnmountFlags::NOFOLLOW } else { UnmountFlags::NOFOLLOW | UnmountFlags::DETACH }
 }

@@ -16,11 +16,9 @@ use parking_lot::Mutex;
 use crate::os::process;
 use crate::os::process::{Id, Pid, Process};
 
-mod limits {
-    /// The maximum number of times that one scan lists /proc. Even a host that starts a thousand processes per second
-    /// needs only a few.
-    pub(super) const MAX_PROC_LISTING_PASSES: u32 = 24;
-}
+/// The maximum number of times that one scan lists /proc. Even a host that starts a thousand processes per second
+/// needs only a few.
+const MAX_PROC_LISTING_PASSES: u32 = 24;
 
 /// The cached facts about a process that never change.
 #[derive(Debug, Clone, Copy)]
@@ -55,7 +53,7 @@ pub(super) fn list_processes() -> io::Result<Listing> {
 pub(crate) fn list_processes_since(start_time: u64) -> io::Result<Listing> {
     let mut found = Listing::default();
     let mut seen: HashSet<Pid> = HashSet::new();
-    for _ in 0..limits::MAX_PROC_LISTING_PASSES {
+    for _ in 0..MAX_PROC_LISTING_PASSES {
         let mut found_new = false;
         for entry in fs::read_dir("/proc")? {
             let entry = entry?;

@@ -23,10 +23,8 @@ const ACTIVE_USER_DIRECTORIES: [&str; 2] = ["/run/user", "/run/systemd/users"];
 /// The name prefixes of the private temporary directories that the host creates for running services.
 const SERVICE_PRIVATE_PREFIXES: [&str; 2] = ["systemd-private-", "snap-private-tmp"];
 
-mod limits {
-    /// The maximum number of entries compared per directory. Beyond that, new entries cannot be identified.
-    pub(super) const MAX_COMPARED_ENTRIES: usize = 20_000;
-}
+/// The maximum number of entries compared per directory. Beyond that, new entries cannot be identified.
+const MAX_COMPARED_ENTRIES: usize = 20_000;
 
 /// Lists the entries that this user owns in these directories.
 pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec<String>> {
@@ -40,7 +38,7 @@ pub(super) fn entries_owned_by(uid: u32, directories: &[&str]) -> io::Result<Vec
 
         for (number, entry) in entries.enumerate() {
             let entry = entry?;
-            if number >= limits::MAX_COMPARED_ENTRIES {
+            if number >= MAX_COMPARED_ENTRIES {
                 found.retain(|item: &String| !item.starts_with(&format!("{directory}/")));
                 found.push(format!("{directory} has too many entries to be checked for leftovers"));
                 break;

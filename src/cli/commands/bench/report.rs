@@ -85,9 +85,7 @@ impl MeasurementReport {
         figures.sort_by_key(|summary| summary.operation != operation);
         Self { operation, clients: load.callers, rate, not_begun: result.not_begun, figures, processor: None }
     }
-}
 
-impl MeasurementReport {
     /// Formats this measurement's CPU time per call as one line. Returns `None` if it is unknown.
     fn cpu_summary(&self) -> Option<String> {
         let used = self.processor?;

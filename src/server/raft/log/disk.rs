@@ -26,11 +26,9 @@ use rocksdb::{DB, WriteBatch, properties};
 use super::journal::Journal;
 use crate::failpoint;
 
-mod limits {
-    /// The number of buffered bytes at which batches are flushed to RocksDB without further delay. It is small compared
-    /// with the entries that are cached in memory anyway.
-    pub(super) const MAX_BUFFER_BYTES: usize = 256 << 10;
-}
+/// The number of buffered bytes at which batches are flushed to RocksDB without further delay. It is small compared
+/// with the entries that are cached in memory anyway.
+const MAX_BUFFER_BYTES: usize = 256 << 10;
 
 /// The size of the header of a RocksDB write batch, which holds a sequence number and then the record count as a `u32`.
 const BATCH_HEADER_BYTES: usize = 12;
@@ -124,7 +122,7 @@ impl LogStorage {
             self.buffered[BATCH_HEADER_BYTES - 4..BATCH_HEADER_BYTES].copy_from_slice(&count.to_le_bytes());
             self.buffered.extend_from_slice(&data[BATCH_HEADER_BYTES..]);
         }
-        if self.buffered.len() >= limits::MAX_BUFFER_BYTES {
+        if self.buffered.len() >= MAX_BUFFER_BYTES {
             self.due = Some(Instant::now());
         }
     }
