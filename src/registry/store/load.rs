@@ -71,84 +71,48 @@ impl StateLoader {
         let state = &mut self.state;
         let row = (key, value);
         let mut parts = RowKeyReader(&key[1..]);
-        let is = |table: Tag| tag == table as u8;
 
-        Some(if is(Tag::Applied) {
-            decode(value).map(|revision| state.revision = revision).map(|()| 0)
-        } else if is(Tag::Group) {
-            load_table_row(&mut state.group, Some(()), row)
-        } else if is(Tag::Pool) {
-            load_table_row(&mut state.pools, parts.text().map(PoolId), row)
-        } else if is(Tag::Plan) {
-            load_table_row(&mut state.frozen, parts.text().map(PoolId).zip(parts.number()), row)
-        } else if is(Tag::Class) {
-            load_table_row(&mut state.classes, parts.text().map(PoolId).zip(parts.ordinal()), row)
-        } else if is(Tag::Agent) {
-            load_table_row(&mut state.agents, parts.text().map(AgentId), row)
-        } else if is(Tag::Worker) {
-            self.load_worker(parts.worker(), row)
-        } else if is(Tag::Waiter) {
-            load_table_row(&mut state.waiters, parts.number().map(WaiterId), row)
-        } else if is(Tag::Count) {
-            load_table_row(&mut state.counts, parts.number().map(WaiterId), row)
-        } else if is(Tag::Outcome) {
-            self.load_outcome(request_id(&mut parts), row)
-        } else if is(Tag::Client) {
-            load_table_row(&mut state.clients, parts.text().map(ClientId), row)
-        } else if is(Tag::Mark) {
-            load_table_row(&mut state.marks, parts.number().map(Revision), row)
-        } else if is(Tag::Statistics) {
-            load_table_row(&mut state.statistics, parts.text().map(PoolId), row)
-        } else if is(Tag::JobKey) {
-            load_table_row(&mut state.job_keys, parts.text().map(PoolId).zip(parts.text()), row)
-        } else if is(Tag::Lineage) {
-            load_table_row(&mut state.lineage, Some(()), row)
-        } else if is(Tag::Account) {
-            load_table_row(&mut state.accounts, parts.text().map(AccountId), row)
-        } else if is(Tag::Team) {
-            load_table_row(&mut state.teams, parts.text().map(AccountId), row)
-        } else if is(Tag::RevokedTokens) {
-            load_table_row(&mut state.revoked_tokens, parts.text().map(AccountId), row)
-        } else if is(Tag::Warm) {
-            load_table_row(&mut state.warm, parts.worker(), row)
-        } else if is(Tag::CacheResets) {
-            load_table_row(&mut state.cache_resets, parts.text().map(PoolId), row)
-        } else if is(Tag::Visit) {
-            load_table_row(&mut state.visits, parts.worker(), row)
-        } else if is(Tag::FormerHolder) {
-            load_table_row(&mut state.former_holders, parts.worker(), row)
-        } else if is(Tag::MovedResources) {
-            load_table_row(&mut state.moved_resources, parts.text().map(AgentId), row)
-        } else if is(Tag::Inheritance) {
-            load_table_row(&mut state.inheritances, parts.heir(), row)
-        } else if is(Tag::RestoredAt) {
-            load_table_row(&mut state.restored_at, Some(()), row)
-        } else if is(Tag::NextAnnotations) {
-            load_table_row(&mut state.next_annotations, parts.worker(), row)
-        } else if is(Tag::Since) {
-            load_table_row(&mut state.since, parts.number().map(WaiterId), row)
-        } else if is(Tag::Asked) {
-            load_table_row(&mut state.asked, parts.worker(), row)
-        } else if is(Tag::Usage) {
-            load_table_row(&mut state.usage, parts.text().map(PoolId).zip(parts.text()), row)
-        } else if is(Tag::FailedCheck) {
-            load_table_row(&mut state.failed_checks, parts.worker(), row)
-        } else if is(Tag::PoolChecks) {
-            load_table_row(&mut state.pool_checks, parts.text().map(PoolId), row)
-        } else if is(Tag::JobResults) {
-            load_table_row(&mut state.job_results, parts.text().map(PoolId), row)
-        } else if is(Tag::Host) {
-            load_table_row(&mut state.hosts, parts.text().map(PoolId).zip(parts.text()), row)
-        } else if is(Tag::HostStatus) {
-            load_table_row(&mut state.host_statuses, parts.text().map(PoolId).zip(parts.text()), row)
-        } else if is(Tag::ControllerSeen) {
-            load_table_row(&mut state.controllers_seen, parts.text().map(PoolId), row)
-        } else if is(Tag::PoolActivity) {
-            load_table_row(&mut state.activity, parts.text().map(PoolId), row)
-        } else if is(Tag::Fleet) {
-            load_table_row(&mut state.fleets, parts.text().map(PoolId), row)
-        } else {
-            return None;
+        Some(match Tag::from_repr(tag)? {
+            Tag::Applied => decode(value).map(|revision| state.revision = revision).map(|()| 0),
+            Tag::Group => load_table_row(&mut state.group, Some(()), row),
+            Tag::Pool => load_table_row(&mut state.pools, parts.text().map(PoolId), row),
+            Tag::Plan => load_table_row(&mut state.frozen, parts.text().map(PoolId).zip(parts.number()), row),
+            Tag::Class => load_table_row(&mut state.classes, parts.text().map(PoolId).zip(parts.ordinal()), row),
+            Tag::Agent => load_table_row(&mut state.agents, parts.text().map(AgentId), row),
+            Tag::Worker => self.load_worker(parts.worker(), row),
+            Tag::Waiter => load_table_row(&mut state.waiters, parts.number().map(WaiterId), row),
+            Tag::Count => load_table_row(&mut state.counts, parts.number().map(WaiterId), row),
+            Tag::Outcome => self.load_outcome(request_id(&mut parts), row),
+            Tag::Client => load_table_row(&mut state.clients, parts.text().map(ClientId), row),
+            Tag::Mark => load_table_row(&mut state.marks, parts.number().map(Revision), row),
+            Tag::Statistics => load_table_row(&mut state.statistics, parts.text().map(PoolId), row),
+            Tag::JobKey => load_table_row(&mut state.job_keys, parts.text().map(PoolId).zip(parts.text()), row),
+            Tag::Lineage => load_table_row(&mut state.lineage, Some(()), row),
+            Tag::Account => load_table_row(&mut state.accounts, parts.text().map(AccountId), row),
+            Tag::Team => load_table_row(&mut state.teams, parts.text().map(AccountId), row),
+            Tag::RevokedTokens => load_table_row(&mut state.revoked_tokens, parts.text().map(AccountId), row),
+            Tag::Warm => load_table_row(&mut state.warm, parts.worker(), row),
+            Tag::CacheResets => load_table_row(&mut state.cache_resets, parts.text().map(PoolId), row),
+            Tag::Visit => load_table_row(&mut state.visits, parts.worker(), row),
+            Tag::FormerHolder => load_table_row(&mut state.former_holders, parts.worker(), row),
+            Tag::MovedResources => load_table_row(&mut state.moved_resources, parts.text().map(AgentId), row),
+            Tag::Inheritance => load_table_row(&mut state.inheritances, parts.heir(), row),
+            Tag::RestoredAt => load_table_row(&mut state.restored_at, Some(()), row),
+            Tag::NextAnnotations => load_table_row(&mut state.next_annotations, parts.worker(), row),
+            Tag::Since => load_table_row(&mut state.since, parts.number().map(WaiterId), row),
+            Tag::Asked => load_table_row(&mut state.asked, parts.worker(), row),
+            Tag::Usage => load_table_row(&mut state.usage, parts.text().map(PoolId).zip(parts.text()), row),
+            Tag::FailedCheck => load_table_row(&mut state.failed_checks, parts.worker(), row),
+            Tag::PoolChecks => load_table_row(&mut state.pool_checks, parts.text().map(PoolId), row),
+            Tag::JobResults => load_table_row(&mut state.job_results, parts.text().map(PoolId), row),
+            Tag::Host => load_table_row(&mut state.hosts, parts.text().map(PoolId).zip(parts.text()), row),
+            Tag::HostStatus => {
+                load_table_row(&mut state.host_statuses, parts.text().map(PoolId).zip(parts.text()), row)
+            }
+            Tag::ControllerSeen => load_table_row(&mut state.controllers_seen, parts.text().map(PoolId), row),
+            Tag::PoolActivity => load_table_row(&mut state.activity, parts.text().map(PoolId), row),
+            Tag::Fleet => load_table_row(&mut state.fleets, parts.text().map(PoolId), row),
+            Tag::Event | Tag::Return | Tag::Run | Tag::Evidence | Tag::Job => return None,
         })
     }
 

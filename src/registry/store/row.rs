@@ -34,7 +34,7 @@ use crate::time::{LogTime, Moment};
 pub const FORMAT: u8 = 1;
 
 /// The tables in durable storage. The discriminant is the first byte of each row's key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 #[repr(u8)]
 pub enum Table {
     /// The last applied revision. This is the only table that the state digest does not cover.
