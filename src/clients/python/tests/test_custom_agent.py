@@ -6,7 +6,6 @@ The guide is one test, so that it needs only one cluster however pytest-xdist di
 import os
 import shutil
 import signal
-import time
 from contextlib import contextmanager
 
 import pytest
@@ -27,6 +26,28 @@ SLOW_DEVICE = """#!/bin/sh
 while [ "$1" = clean ] && [ -e "$DEVICES/hold" ]; do touch "$DEVICES/held"; sleep 0.1; done
 exec "${0%/*}/bin/device" "$@"
 """
+# Runs the guide's agent, and creates files that say which cleaning runs it has handled the assignment of, and started.
+OBSERVED_AGENT = """
+import pathlib, runpy, sys, grpc
+
+class Observer(grpc.UnaryStreamClientInterceptor, grpc.UnaryUnaryClientInterceptor):
+    def intercept_unary_stream(self, call, details, request):
+        for message in call(details, request):
+            yield message
+            for assignment in message.assignments:
+                pathlib.Path(f"handled-{assignment.run.run}").touch()
+
+    def intercept_unary_unary(self, call, details, request):
+        for progress in getattr(request, "progress", ()):
+            pathlib.Path(f"started-{progress.run}").touch()
+        return call(details, request)
+
+connect = grpc.secure_channel
+grpc.secure_channel = lambda *args: grpc.intercept_channel(connect(*args), Observer())
+del sys.argv[0]
+sys.path.insert(0, "custom")
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
 
 
 class Lab(GuideCluster):
@@ -37,7 +58,7 @@ class Lab(GuideCluster):
 
     def start_agent(self, text):
         """Run a block that starts an agent in the background, and return the agent's process id."""
-        self.guide.run(text)
+        self.guide.shell(self.guide.block(text).replace("python3 ", "python3 observed.py "))
         return int(self.guide.shell("echo $!"))
 
     def run_job(self, name):
@@ -93,6 +114,7 @@ def start_agents(lab):
     lab.start_agent("remuda agent --config")
     # Nothing below may depend on the admin's token, or on the join token once it has been used.
     guide.shell("unset REMUDA_TOKEN_FILE")
+    lab.file("observed.py", OBSERVED_AGENT)
     custom_agent = lab.start_agent("python3 custom/agent.py")
     for name in (PHONE, WINDOWS):
         lab.wait_for(name, Worker.STATE_AVAILABLE)
@@ -167,8 +189,9 @@ def cleaning_waits_until_the_work_has_stopped(lab):
         for worker in workers:
             lab.scheduler.return_worker_to_pool(worker.name, worker.job)
 
-        # Give an agent that ignores the wait time to do harm.
-        time.sleep(0.5)
+        run = lab.worker(WINDOWS).run.run
+        until((lab.directory / f"handled-{run}").exists, 90, "the custom agent to handle its assignment")
+        assert not (lab.directory / f"started-{run}").exists()
         for worker in workers:
             assert lab.worker(worker.name).handover.epoch == worker.epoch
             assert lab.device_file(worker.name, "work").exists()
