@@ -3,7 +3,8 @@
 //! Every call is safe to send twice: reads have no effect, writes carry a request id, and renewals and reports are
 //! fenced by the token that they carry. Any transport failure is therefore retried, first at each of the other
 //! endpoints and then again after a delay (see `RetryRoundBackoff`). An error about the request, such as an invalid
-//! field, is final. An error about one replica never is, as [`reasons::Scope`] describes.
+//! field, is final. A lasting error about one replica is final only once every replica that responds has refused.
+//! [`reasons::Scope`] classifies the reasons.
 //!
 //! ```text
 //!   send ──response────────────────────────────> done
@@ -304,6 +305,26 @@ struct RetryState<'a> {
     last_error: Option<Error>,
 }
 
+/// Whether a call is repeated after an error.
+enum Retry {
+    /// The error is about the request, and is reported to the caller.
+    Never,
+    /// The error is about one replica, and will last. Each of the others is tried once.
+    AtOtherReplicas,
+    /// The error may pass, so all replicas are tried in rounds.
+    UntilDeadline,
+}
+
+impl Retry {
+    fn after(error: &Error) -> Self {
+        match (error.is_transient(), error.is_about_one_replica()) {
+            (true, _) => Self::UntilDeadline,
+            (false, true) => Self::AtOtherReplicas,
+            (false, false) => Self::Never,
+        }
+    }
+}
+
 /// The failures in the current retry round. Each endpoint is tried once per round.
 #[derive(Default)]
 struct RetryRound {
@@ -311,13 +332,13 @@ struct RetryRound {
     /// The number of endpoints at which TLS failed or the proxy refused. Such failures do not resolve by themselves.
     misconfigured: usize,
     /// The lasting refusal from one replica, for example because it does not support the call or is low on disk space.
-    unable: Option<Error>,
+    lasting_refusal: Option<Error>,
     /// The endpoints that have refused but may be load balancers, so that a new connection may reach another replica.
     balancers: VecDeque<String>,
     /// The number of times that such an endpoint was tried again.
     reconnections: u32,
     /// The error from a replica that responded in this round but is temporarily unable to serve the call.
-    busy: Option<Error>,
+    transient_refusal: Option<Error>,
 }
 
 impl<'a> RetryState<'a> {
@@ -448,16 +469,18 @@ impl<'a> RetryState<'a> {
 
         let error = endpoints.name_proxy(url, error);
         self.round.tried.push(url.to_owned());
-        if error.is_about_one_replica() && !error.is_transient() {
-            self.round.unable = Some(error.clone());
-            if endpoints.reconnect_to_balancer(url, self.purpose) {
-                self.round.balancers.push_back(url.to_owned());
+        match Retry::after(&error) {
+            Retry::Never => return Err(self.with_final_outcome(error)),
+            Retry::AtOtherReplicas => {
+                self.round.lasting_refusal = Some(error.clone());
+                if endpoints.reconnect_to_balancer(url, self.purpose) {
+                    self.round.balancers.push_back(url.to_owned());
+                }
             }
-        } else if !error.is_transient() {
-            return Err(self.with_final_outcome(error));
-        } else if error.is_from_cluster() {
-            self.round.busy = Some(error.clone());
+            Retry::UntilDeadline if error.is_from_cluster() => self.round.transient_refusal = Some(error.clone()),
+            Retry::UntilDeadline => {}
         }
+
         tracing::debug!(url, attempt = self.attempts, %error, "an attempt failed");
         endpoints.record_call_error(url, self.purpose, &error);
         // An older replica that does not support this call is still a good choice for other calls.
@@ -479,21 +502,23 @@ impl<'a> RetryState<'a> {
     async fn wait_for_next_round(&mut self) -> Result<(), Error> {
         let remaining = self.deadline.saturating_duration_since(Instant::now());
         // Every replica that responded has refused. Endpoints that are down may stay down, so do not wait for them.
-        let is_refused = self.round.unable.is_some() && self.round.busy.is_none();
+        let is_refused = self.round.lasting_refusal.is_some() && self.round.transient_refusal.is_none();
         if remaining.is_zero() || is_refused || self.round.misconfigured == self.round.tried.len() {
             return Err(self.give_up());
         }
 
         let round = std::mem::take(&mut self.round);
         // A call that waits for a worker may be retried for hours, so its final error would come too late.
-        if let Some(error) = round.busy.as_ref().filter(|error| self.is_first_round && error.fact("quota").is_some()) {
+        if let Some(error) =
+            round.transient_refusal.as_ref().filter(|error| self.is_first_round && error.fact("quota").is_some())
+        {
             tracing::warn!(target: LIMITS_LOG_TARGET, "{}; trying again", error.message());
         }
 
         self.is_first_round = false;
-        let pause = self.backoff.next_delay(round.busy.as_ref());
-        if round.unable.is_some() {
-            self.last_error = round.busy;
+        let pause = self.backoff.next_delay(round.transient_refusal.as_ref());
+        if round.lasting_refusal.is_some() {
+            self.last_error = round.transient_refusal;
         }
         tokio::time::sleep(pause.min(remaining)).await;
         Ok(())
@@ -522,7 +547,8 @@ impl<'a> RetryState<'a> {
 
     fn give_up(&mut self) -> Error {
         let outcome = self.outcome();
-        let refusal = self.round.unable.take().map(|unable| self.round.busy.take().unwrap_or(unable));
+        let refusal =
+            self.round.lasting_refusal.take().map(|unable| self.round.transient_refusal.take().unwrap_or(unable));
         match refusal.or_else(|| self.last_error.take()) {
             Some(error) => error.with_outcome(outcome),
             None => Error::local(

@@ -88,6 +88,10 @@ impl ProcessSearchScope {
     }
 
     /// Lists the processes inside the boundaries. `hook` is the subreaper of a hook that may not have recorded itself.
+    ///
+    /// A process is the job's if it is in the lease's cgroup, descends from a supervisor or a recorded main process, or
+    /// runs as the worker's dedicated user. In a fresh root, only descendants are listed. The root's own daemons are
+    /// killed later, with the cgroup.
     pub(crate) fn scan(&self, hook: Option<Id>) -> io::Result<ProcessScan> {
         let records: Vec<_> = self.supervisor_records()?.into_iter().map(|(_, record)| record).collect();
         let alive = |ids: BTreeSet<Id>| ids.into_iter().filter(|id| process::is_alive(*id)).collect::<Vec<_>>();
@@ -112,11 +116,12 @@ impl ProcessSearchScope {
             }
         }
 
-        // Listing the whole host is slow. A job with a dedicated user cannot leave its cgroup, and the user's other
-        // processes can wait until the job is gone.
+        // Listing the whole host is slow, so do it only if needed. A job with a dedicated user cannot leave its cgroup,
+        // and the user's other processes can wait until the job is gone.
         let is_confined = subreapers.is_empty() && records.iter().all(|record| record.grouped && record.uid.is_some());
         let user = if supervisors.is_empty() { self.active_user()? } else { None };
-        if user.is_some() || !(is_confined || ancestors.is_empty()) {
+        let may_have_left_cgroup = !is_confined && !ancestors.is_empty();
+        if user.is_some() || may_have_left_cgroup {
             let in_cgroups: HashSet<Id> = candidates.iter().map(|process| process.id).collect();
             for process in process::all()?.processes.into_iter().filter(|process| !in_cgroups.contains(&process.id)) {
                 let has_user = user.is_some_and(|uid| process::has_user(process.id.pid, uid).unwrap_or(false));

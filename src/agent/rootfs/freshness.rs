@@ -23,7 +23,8 @@ pub(super) enum SourceState {
 /// The newest template that was built with the pool's settings.
 pub(super) struct StoredTemplate<'a> {
     pub(super) template: &'a Template,
-    /// Whether files have been removed from it since.
+    /// Whether restricted files have been removed from it since. That happens only to copies of the host, which no pool
+    /// fetches.
     pub(super) is_altered: bool,
 }
 

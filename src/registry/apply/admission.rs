@@ -33,15 +33,15 @@ impl Entry<'_> {
         if self.now().since(cleaned_at) > self.spec(id).ready_max_age {
             self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, CleaningStartDetails::default());
         } else {
-            self.offer_unless_cordoned(id);
+            self.offer_if_allowed(id);
         }
         Ok(self.state_change_outcome(id))
     }
 
-    /// Moves a worker from Ready (clean) to Available (open to new leases), unless it is cordoned. If a queued request
-    /// matches, the worker is then leased to it. The caller must ensure that the worker's last cleaning is recent
-    /// enough.
-    pub(super) fn offer_unless_cordoned(&mut self, id: &WorkerId) {
+    /// Moves a worker from Ready (clean) to Available (open to new leases), unless a cordon or another obligation keeps
+    /// it out of service. If a queued request matches, the worker is then leased to it. The caller must ensure that the
+    /// worker's last cleaning is recent enough.
+    pub(super) fn offer_if_allowed(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
         if !worker.may_be_offered() {

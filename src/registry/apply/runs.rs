@@ -209,7 +209,7 @@ impl Entry<'_> {
         if plan_is_outdated {
             self.recheck_if_free(id);
         } else if to == StateKind::Ready {
-            self.offer_unless_cordoned(id);
+            self.offer_if_allowed(id);
         }
         if let (StateKind::Maintenance, Some(culprit)) = (to, culprit) {
             self.count_breaker_failure(id, generation, culprit);

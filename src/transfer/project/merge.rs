@@ -90,7 +90,7 @@ pub(super) enum Action {
     Conflict,
 }
 
-/// Decides what to do with a fetched file.
+/// Decides what to do with a fetched file. The first row that matches applies.
 pub(super) fn decide(file: &Versions, destination: &Destination) -> Action {
     let was_sent_from_here = file.sent.is_some() && destination.kind == DestinationKind::Source;
     let has_sent_contents = file.sent == Some(file.job);
@@ -100,11 +100,15 @@ pub(super) fn decide(file: &Versions, destination: &Destination) -> Action {
         _ if !job_wrote && (was_sent_from_here || destination.has_failed) => Action::Skip,
         None if was_sent_from_here => Action::Restore,
         None => Action::Write,
+        // Nothing of the user's can be lost.
         local if local == Some(file.job) && !file.modes_differ => Action::AlreadyPresent,
         local if local == file.sent && !(file.modes_differ && file.user_touched) => Action::Write,
+        // Only the user has changed the file.
         _ if was_sent_from_here && has_sent_contents && !file.modes_differ => Action::Skip,
+        // The local file is the result of an earlier job.
         local if local == file.last_fetched && job_wrote && !file.user_touched => Action::Write,
         local if local == file.last_fetched => Action::ReplaceResult,
+        // The local file is the user's. It wins if it is a source, or was written while the job ran.
         _ if was_sent_from_here || file.user_touched => Action::Conflict,
         _ => Action::ReplaceUsersFile,
     }

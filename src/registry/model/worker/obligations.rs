@@ -94,7 +94,8 @@ fn add_record(records: &mut Vec<Obligation>, record: Obligation) {
 }
 
 impl Worker {
-    /// Returns `true` if no obligation keeps the worker from becoming Available. Every admission asks this function.
+    /// Returns `true` if the worker may become Available: it has no order or declaration, no job that still awaits a
+    /// cleaning, and is not quarantined. Every admission asks this function.
     pub(crate) fn may_be_offered(&self) -> bool {
         let may_serve = self.decision().map_or_else(|| level7::may_serve(self), |decision| decision.may_serve);
         may_serve && self.extensions().uncleaned_job.is_none() && !self.failures().quarantined
