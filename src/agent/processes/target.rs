@@ -24,8 +24,5 @@ pub(crate) fn duration_or(duration: Option<&prost_types::Duration>, default: Dur
 
 /// Converts a duration to its protobuf form.
 pub(crate) fn duration_to_proto(duration: Duration) -> prost_types::Duration {
-    prost_types::Duration {
-        seconds: i64::try_from(duration.as_secs()).unwrap_or(i64::MAX),
-        nanos: i32::try_from(duration.subsec_nanos()).unwrap_or(0),
-    }
+    duration.try_into().unwrap_or(prost_types::Duration { seconds: i64::MAX, nanos: 0 })
 }

@@ -78,18 +78,22 @@ pub(super) async fn run_measurement(
     ))
 }
 
+/// Runs `load`, and gives each call its own references to the workload and the tally.
+async fn run_load<F: Future<Output = ()> + Send + 'static>(
+    workload: &SharedWorkload,
+    tally: &Arc<Tally>,
+    load: Load,
+    make_call: impl Fn(SharedWorkload, Arc<Tally>, Call) -> F + Clone + Send + 'static,
+) -> LoadResult {
+    let (workload, tally) = (Arc::clone(workload), Arc::clone(tally));
+    load.run(move |call| make_call(Arc::clone(&workload), Arc::clone(&tally), call)).await
+}
+
 async fn measure_lease_cycles(workload: &SharedWorkload, tally: &Arc<Tally>, load: Load) -> LoadResult {
-    let workload = Arc::clone(workload);
-    let tally = Arc::clone(tally);
-    load.run(move |call| {
-        let workload = Arc::clone(&workload);
-        let tally = Arc::clone(&tally);
-        async move {
-            let (_, job) = workload.next_job_name();
-            workload.run_lease_cycle(&tally, call, job).await;
-        }
-    })
-    .await
+    let cycle = async |workload: SharedWorkload, tally: Arc<Tally>, call| {
+        workload.run_lease_cycle(&tally, call, workload.next_job_name().1).await;
+    };
+    run_load(workload, tally, load, cycle).await
 }
 
 async fn measure_reads<R, F>(
@@ -103,11 +107,8 @@ where
     R: Fn(SharedWorkload, Call) -> F + Clone + Send + 'static,
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
-    let workload = Arc::clone(workload);
-    let tally = Arc::clone(tally);
-    load.run(move |call| {
-        let read = read(Arc::clone(&workload), call);
-        let tally = Arc::clone(&tally);
+    run_load(workload, tally, load, move |workload, tally, call| {
+        let read = read(workload, call);
         async move {
             // The tally has already counted any failure by its reason.
             let _ = record_outcome(&tally, name, call.due, read.await);
@@ -166,12 +167,8 @@ async fn acquire_workers(
     load: Load,
     leases: &Arc<LeaseQueue>,
 ) -> LoadResult {
-    let workload = Arc::clone(workload);
-    let tally = Arc::clone(tally);
     let leases = Arc::clone(leases);
-    load.run(move |call| {
-        let workload = Arc::clone(&workload);
-        let tally = Arc::clone(&tally);
+    run_load(workload, tally, load, move |workload, tally, call| {
         let leases = Arc::clone(&leases);
         async move {
             let (_, job) = workload.next_job_name();
@@ -189,12 +186,8 @@ async fn return_workers(
     load: Load,
     leases: &Arc<LeaseQueue>,
 ) -> LoadResult {
-    let workload = Arc::clone(workload);
-    let tally = Arc::clone(tally);
     let leases = Arc::clone(leases);
-    load.run(move |call| {
-        let workload = Arc::clone(&workload);
-        let tally = Arc::clone(&tally);
+    run_load(workload, tally, load, move |workload, tally, call| {
         let leases = Arc::clone(&leases);
         async move {
             if let Some(lease) = leases.pop() {
@@ -221,12 +214,8 @@ async fn measure_renewals(
 
     let held = Arc::new(held);
     let result = {
-        let renewing = Arc::clone(workload);
-        let tally = Arc::clone(tally);
         let held = Arc::clone(&held);
-        let load = load.run(move |call| {
-            let workload = Arc::clone(&renewing);
-            let tally = Arc::clone(&tally);
+        let load = run_load(workload, tally, load, move |workload, tally, call| {
             let held = Arc::clone(&held);
             async move {
                 let renewed = workload.renew(call.caller, &held[call.caller]).await;

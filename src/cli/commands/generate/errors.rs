@@ -1,5 +1,6 @@
 //! Generates the error reference page from the table of error codes that replicas use.
 
+use remuda_wire::convert::upper_snake_case;
 use remuda_wire::reasons::{self, Effect, Reason, Scope};
 use tonic::Code;
 
@@ -27,7 +28,7 @@ pub(super) fn render_page() -> String {
         }
     }
     for status in codes {
-        page.section(2, &to_upper_snake_case(&format!("{status:?}")));
+        page.section(2, &upper_snake_case(&format!("{status:?}")));
         let rows: Vec<_> =
             reasons::ALL.iter().filter(|reason| reason.code == status).map(|reason| reason_row(reason)).collect();
         page.table(["Reason", "About", "Outcome", "Retry unchanged", "Meaning", "What to do"], &rows);
@@ -58,16 +59,4 @@ fn reason_row(reason: &Reason) -> [String; 6] {
         to_markdown_sentence(reason.meaning),
         to_markdown_sentence(reason.remedy),
     ]
-}
-
-/// Converts a name such as `DeadlineExceeded` to gRPC's spelling, `DEADLINE_EXCEEDED`.
-fn to_upper_snake_case(name: &str) -> String {
-    let mut snake = String::new();
-    for character in name.chars() {
-        if character.is_uppercase() && !snake.is_empty() {
-            snake.push('_');
-        }
-        snake.extend(character.to_uppercase());
-    }
-    snake
 }
