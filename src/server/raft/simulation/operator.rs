@@ -2,11 +2,13 @@
 
 use std::time::Instant;
 
+use openraft::async_runtime::watch::WatchReceiver as _;
 use remuda_registry::ReplicaId;
 
 use super::cluster::{Cluster, WAIT_TIMEOUT};
 use super::network::endpoint_of;
 use super::{HostId, ms};
+use crate::raft::node::Node;
 
 /// How often a command is tried before the scenario fails.
 const MAX_ATTEMPTS: usize = 100;
@@ -44,11 +46,17 @@ impl Cluster {
         });
     }
 
-    /// Waits until all running replicas have started, and know that they are voters.
+    /// Waits until all running replicas have started, and know that they are voters in a committed membership. A joint
+    /// one does not count, because it still needs a majority of the former voters.
     pub(super) fn wait_until_all_vote(&mut self) {
+        let is_settled = |node: &Node| {
+            let metrics = node.raft().metrics().borrow_watched().clone();
+            let membership = &metrics.membership_config;
+            membership.get_joint_config().len() == 1 && *membership.log_id() <= metrics.last_applied
+        };
         self.converge(WAIT_TIMEOUT);
         self.run_until("all replicas vote", WAIT_TIMEOUT, |cluster| {
-            cluster.serving().into_iter().all(|host| cluster.inspect(host, |node| node.votes()))
+            cluster.serving().into_iter().all(|host| cluster.inspect(host, |node| node.votes() && is_settled(node)))
         });
     }
 
