@@ -90,8 +90,8 @@ impl ProcessSearchScope {
     /// Lists the processes inside the boundaries. `hook` is the subreaper of a hook that may not have recorded itself.
     ///
     /// A process is the job's if it is in the lease's cgroup, descends from a supervisor or a recorded main process, or
-    /// runs as the worker's dedicated user. In a fresh root, only descendants are listed. The root's own daemons are
-    /// killed later, with the cgroup.
+    /// runs as the worker's dedicated user once no supervisor is left. In a fresh root, only descendants are listed. The
+    /// root's own daemons are killed later, with the cgroup.
     pub(crate) fn scan(&self, hook: Option<Id>) -> io::Result<ProcessScan> {
         let records: Vec<_> = self.supervisor_records()?.into_iter().map(|(_, record)| record).collect();
         let alive = |ids: BTreeSet<Id>| ids.into_iter().filter(|id| process::is_alive(*id)).collect::<Vec<_>>();

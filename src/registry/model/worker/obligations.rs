@@ -97,6 +97,7 @@ impl Worker {
     /// Returns `true` if the worker may become Available: it has no order or declaration, no job that still awaits a
     /// cleaning, and is not quarantined. Every admission asks this function.
     pub(crate) fn may_be_offered(&self) -> bool {
+        // A worker without records is described by its older fields, which are empty from feature level 8.
         let may_serve = self.decision().map_or_else(|| level7::may_serve(self), |decision| decision.may_serve);
         may_serve && self.extensions().uncleaned_job.is_none() && !self.failures().quarantined
     }

@@ -72,7 +72,7 @@ fn a_healthy_leader_is_neither_probed_nor_suspected() {
 }
 
 #[test]
-fn the_leader_is_suspected_only_while_all_its_streams_are_closed() {
+fn closed_streams_raise_suspicion_only_while_none_is_open() {
     let mut follower = Follower::new();
     let now = follower.now;
     let monitor = &mut follower.monitor;
