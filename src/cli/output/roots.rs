@@ -30,18 +30,25 @@ fn root_step_name(pool: &v1::Pool) -> Option<&str> {
     steps.iter().find(|step| step.kind() == Kind::Root).map(|step| step.name.as_str())
 }
 
-/// Fetches the result of the cleaning step named `step` from the report on a worker's latest finished cleaning.
-async fn fetch_step_result(client: &Client, worker: &v1::Worker, step: &str) -> Option<v1::StepResult> {
+/// Fetches the report on a worker's latest finished cleaning.
+async fn fetch_receipt(client: &Client, worker: &v1::Worker) -> Option<v1::CleaningReceipt> {
     let request = v1::GetReturnRequest { name: worker.last_return.clone(), ..Default::default() };
     let mut receipt = client.request(request).await.ok()?.ret?.receipt;
     if receipt.is_none() {
         let request = v1::ListReturnsRequest { parent: worker.name.clone(), page_size: 2, ..Default::default() };
         receipt = client.request(request).await.ok()?.returns.into_iter().find_map(|earlier| earlier.receipt);
         // The settings may have changed since, so an earlier success does not show that the root is up to date.
-        let has_failed_build = |result: &v1::StepResult| root_status(result).state() == RootState::BuildFailed;
-        receipt = receipt.filter(|receipt| receipt.steps.iter().any(has_failed_build));
+        receipt = receipt.filter(has_failed_build);
     }
-    receipt?.steps.into_iter().find(|result| result.name == step)
+    receipt
+}
+
+fn has_failed_build(receipt: &v1::CleaningReceipt) -> bool {
+    receipt.steps.iter().any(|result| root_status(result).state() == RootState::BuildFailed)
+}
+
+fn find_step(receipt: v1::CleaningReceipt, step: &str) -> Option<v1::StepResult> {
+    receipt.steps.into_iter().find(|result| result.name == step)
 }
 
 /// Describes the throwaway root file system that a worker's next job will get. Returns an empty string if there is none
@@ -50,8 +57,8 @@ pub(crate) async fn describe_worker_root(client: &Client, worker: &v1::Worker) -
     let name = worker.name.split("/workers/").next().unwrap_or_default().to_owned();
     let pool = client.request(v1::GetPoolRequest { name, read: None }).await.ok().and_then(|answer| answer.pool);
     let Some(step) = pool.as_ref().and_then(root_step_name) else { return String::new() };
-    let result = fetch_step_result(client, worker, step).await.filter(|result| result.outcome() == Outcome::Done);
-    result.map(|result| result.evidence).unwrap_or_default()
+    let result = fetch_receipt(client, worker).await.and_then(|receipt| find_step(receipt, step));
+    result.filter(|result| result.outcome() == Outcome::Done).map(|result| result.evidence).unwrap_or_default()
 }
 
 /// Describes whether the root file system that each host gives its jobs is up to date with the pool's settings, with
@@ -69,8 +76,14 @@ pub(crate) async fn describe_host_roots(client: &Client, pool: &v1::Pool) -> Vec
     });
     let hosts = BTreeMap::from_iter(workers.iter().map(|it| (it.labels.get("host").unwrap_or(&it.agent), it)));
 
-    let statuses = stream::iter(hosts)
-        .map(async |(host, worker)| (describe_root_status(fetch_step_result(client, worker, step).await), host));
+    let statuses = stream::iter(hosts).map(async |(host, worker)| {
+        // A change to the root's settings cleans the free workers again, but a busy one only after its job.
+        let is_relevant = |receipt: &v1::CleaningReceipt| {
+            worker.state() != State::Busy || receipt.generation == pool.generation || has_failed_build(receipt)
+        };
+        let receipt = fetch_receipt(client, worker).await.filter(is_relevant);
+        (describe_root_status(receipt.and_then(|receipt| find_step(receipt, step))), host)
+    });
     let mut hosts_by_status: BTreeMap<RootStatus, Vec<String>> = BTreeMap::new();
     for (status, host) in statuses.buffered(RECEIPT_FETCH_CONCURRENCY).collect::<Vec<_>>().await {
         hosts_by_status.entry(status).or_default().push(host.clone());

@@ -1,8 +1,11 @@
 # Tests `root.prepare` and `root.start`, including commands that are slow or fail.
 #: requires has_fresh_roots
+#: use basics
 #: use roots
 #: timeout 240
 #: dev --workers 1 --root ~/system
+
+hosts() { remuda pool get default --toml | grep '^# root' | sed 's/([^)]*)/(..)/; s/ (see.*//'; }
 
 ## prepare runs once, and each job can change what it leaves
 prepare='echo db:x:7:7::/: >> /etc/passwd; mkdir -p /home/db /run/db; chown db /home/db /run/db; echo 7 > /run/db.pid'
@@ -16,7 +19,6 @@ fact root
 #> {}prepared in{}
 
 ## a prepare that takes its time, and one that fails
-hosts() { remuda pool get default --toml | grep '^# root' | sed 's/([^)]*)/(..)/; s/ (see.*//'; }
 mkdir -m 755 ~/gate
 remuda pool update default --set "root.show=['$HOME/gate']" \
   --set "root.prepare=['sh', '-c', 'until [ -e $HOME/gate/open ]; do sleep .1; done; touch /new']" > /dev/null
@@ -36,6 +38,13 @@ cat ~/dev/agent-1/workers/*/kept/prepare.log
 set_root 'root.prepare=["sleep", "99"]' root.timeout=1s; fact root
 #> {}longer than root.timeout{}
 set_root 'root.prepare=[]' 'root.show=[]' root.timeout=1m
+
+## a busy host has not tried the new settings yet
+remuda run -- sleep 99 &> /dev/null & when_workers busy 1
+remuda pool update default --set 'root.prepare=["true"]' > /dev/null; hosts
+#> # root on 1 host (..): not reported yet
+kill $!; wait $!; set_root 'root.prepare=[]'; hosts
+#> # root on 1 host (..): up to date
 
 ## start has run before the job comes, unless roots are made on demand
 started() { cat ~/dev/agent-1/workers/default.w-1/leases/*/root/disk/upper/started; }
