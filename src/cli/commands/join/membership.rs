@@ -9,8 +9,8 @@
 //!   than the certificate of any member that responds. An outdated bundle can do no more than reinstall a member.
 //! * A member is removed only if the bundle lists it as a former replica, and only when all the bundle's replicas can
 //!   vote.
-//! * `remuda join` succeeds only if the cluster has exactly the bundle's replicas, or if one of them has yet to join,
-//!   which then completes the change.
+//! * A change of the members succeeds only if the cluster then has exactly the bundle's replicas, or if one of them has
+//!   yet to join, which then completes the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -68,8 +68,8 @@ struct ListedReplicas {
 pub(super) struct Findings {
     /// Whether this machine holds a replica's data.
     pub(super) has_data: bool,
-    /// Whether this machine's replica is running and holds a cluster's data.
-    pub(super) is_running_member: bool,
+    /// Whether this machine's replica is running.
+    pub(super) is_running: bool,
     pub(super) has_leader: bool,
     /// The bundle's former replicas that the cluster still has as members.
     pub(super) former_members: Vec<ReplicaAddress>,
@@ -262,8 +262,7 @@ impl Membership {
         let members = member.map_or(&[][..], |member| &member.members);
         let mut former_members = bundle.former_replicas.clone();
         former_members.retain(|former| members.iter().any(|member| member.peer_endpoint == former.peer_endpoint()));
-        let is_running_member = has_data && own.is_some();
-        Ok(Findings { has_data, is_running_member, has_leader: leader.is_some(), former_members })
+        Ok(Findings { has_data, is_running: own.is_some(), has_leader: leader.is_some(), former_members })
     }
 
     /// Returns a message if a responding member's certificate is newer than `bundle`, or their ages cannot be compared.

@@ -6,7 +6,8 @@
 //! | For a cluster that has not run | Any | The replica creates the cluster together with the others. |
 //! | For an existing cluster | None | The replica joins the running cluster, or restores a backup. |
 //! | | A replica's | The certificate and the list of replicas are updated, even while the cluster is down. |
-//! | Older than the installed one | Any | Nothing changes. |
+//! | Older than the installed one | None | The replica takes the place of the member at its address. |
+//! | | A replica's | Nothing changes. |
 //!
 //! The cluster exists if the bundle says so or has expired, or if one of the replicas in it reports members.
 
@@ -70,20 +71,16 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     let data_dir = current.map_or_else(|| layout.data_root.join("replica"), |current| current.data_dir.clone());
     let restore = Restore::plan(args, &data_dir).await?;
     let mut findings = Findings { has_data: data_dir.join("replica").exists(), ..Findings::default() };
-    let mut is_for_existing_cluster = bundle.cluster_exists || bundle.is_expired() || restore.is_some();
-    let mut membership = None;
-    if certificate.is_some() {
-        let mut listed = Membership::new(layout, bundle, current.map(|current| current.listen.peer))?;
-        is_for_existing_cluster =
-            is_for_existing_cluster || listed.has_cluster_without_this_replica(findings.has_data).await;
-
-        if restore.is_some() {
-            listed.check_no_replica_runs().await?;
-        } else if is_for_existing_cluster {
-            findings = listed.check_can_join(bundle, findings.has_data).await?;
-        }
-        membership = is_for_existing_cluster.then_some(listed);
+    let mut replicas = Membership::new(layout, bundle, current.map(|current| current.listen.peer))?;
+    let is_for_existing_cluster = bundle.cluster_exists || bundle.is_expired() || restore.is_some();
+    let changes_members = (is_for_existing_cluster && certificate.is_some())
+        || replicas.has_cluster_without_this_replica(findings.has_data).await;
+    if restore.is_some() {
+        replicas.check_no_replica_runs().await?;
+    } else if changes_members {
+        findings = replicas.check_can_join(bundle, findings.has_data).await?;
     }
+    let membership = changes_members.then_some(replicas);
 
     // An empty replica can only find the cluster through its settings, and the former replicas may be the only members.
     let former_members = if findings.has_data { &[][..] } else { &findings.former_members };
@@ -96,14 +93,16 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     let (config, settings_file) = plan_settings(layout, bundle, args, &settings, &cluster, &mut notes)?;
     // A running member learns about the others from the cluster, and restarting it could cost the quorum. But one that
     // listed only itself keeps the cluster from growing until it has read the new list.
-    let can_keep_running = findings.is_running_member
-        && current.is_some_and(|current| current.cluster.len() > 1 && current.listen == config.listen);
+    let knows_the_others =
+        |current: &ServerConfig| current.cluster.len() > 1 && (findings.has_data || current.cluster == cluster.members);
+    let can_keep_running = findings.is_running
+        && current.is_some_and(|current| knows_the_others(current) && current.listen == config.listen);
     let needs_restart = settings_file.is_some() && !can_keep_running;
     files.extend(certificate.into_iter().flatten().chain(settings_file));
     if current.is_none() && restore.is_none() && fs::read_dir(&data_dir).is_ok_and(|mut data| data.next().is_some()) {
         notes.push(format!("warning: the replica will use the data that is already in {}", data_dir.display()));
     }
-    if current.is_none() && is_for_existing_cluster {
+    if current.is_none() && membership.is_some() {
         notes.push(format!(
             "this replica takes no backups. If it replaces one, repeat `backup.dir` and your other edits in {}, and \
              update your load balancer and monitoring",

@@ -10,6 +10,7 @@ start_three() {
   cp "$(bundle 2)" founding
   when 'as_owner pool create ci --if-missing'; log_in me
 }
+renew() { quiet remuda cluster init prod; for number in 0 1 2; do join_replica $number; done; }
 voters() { as_owner cluster status -o json | jq '[.replicas[] | select(.role == "LEADER" or .role == "FOLLOWER")] | length'; }
 
 ## a member repeats its join without a change, and a reinstalled one votes when its join has succeeded
@@ -20,6 +21,18 @@ crash_replica 2; rm -r r2
 exits 0 'repeat this command' remuda join founding --dir r2 > /dev/null; grep ^bootstrap r2/server.toml
 #> bootstrap = false
 start_replica 2; quiet remuda join founding --dir r2; voters
+#> 3
+
+## one join is enough for a running replica that has lost its data, even after a renewal
+for renewal in no yes; do
+  mkdir ~/renewal-$renewal; cd ~/renewal-$renewal; export XDG_CONFIG_HOME=$PWD/config
+  start_three
+  [[ $renewal = no ]] || { second=$(date +%s); when "((\$(date +%s) > $second))"; renew; }
+  crash_replica 2; rm -r r2/replica; start_replica 2; when '(($(voters) == 2))'
+  quiet remuda join founding --dir r2; voters
+  for number in 0 1 2; do crash_replica $number; done
+done
+#> 3
 #> 3
 
 ## a replica that has been replaced is refused
