@@ -61,6 +61,7 @@ class Execution:
         self._lease = lease
         self._outputs = outputs
         self._started = asyncio.Event()
+        self._started_at = 0.0
         self._has_responded = False
         self._input_offset = 0
         self._is_input_offset_known = True
@@ -84,6 +85,7 @@ class Execution:
             await self.while_held(asyncio.wait({work}, timeout=timeout))
             if work.done():
                 return work.result()
+            running_for = asyncio.get_running_loop().time() - self._started_at if self._started.is_set() else 0.0
 
             # An outage may only have delayed the result of a command that exited in time, so ask before stopping it.
             state: _State = await self._query_state(work) if await self._wait_for_start(work) else "unstarted"
@@ -92,12 +94,7 @@ class Execution:
                 is_reachable = await self.deliver_signal(SIGTERM, work)
 
             await asyncio.wait({work}, timeout=TERMINATE_GRACE_PERIOD)
-            if (
-                state == "exited"
-                and work.done()
-                and not work.exception()
-                and _exited_within(work.result(), timeout or 0)
-            ):
+            if work.done() and not work.exception() and _exited_in_time(work.result(), state, timeout, running_for):
                 return work.result()
             if is_reachable and self._started.is_set():
                 is_killed = await self.deliver_signal(SIGKILL, work)
@@ -170,6 +167,7 @@ class Execution:
         request.MergeFrom(execution_pb2.ExecuteRequest(**self._identifier))
         self._lease.has_requested_command = True
         response = await self._call(request, execution_pb2.ExecuteResponse, on_send=self._lease.record_command_sent)
+        self._started_at = asyncio.get_running_loop().time()
         self._started.set()
         return response
 
@@ -456,9 +454,26 @@ async def _wrong_agent_note(cluster: Cluster, worker: str, epoch: int, endpoint:
     return ""
 
 
-def _exited_within(exit_status: execution_pb2.ExitStatus, seconds: float) -> bool:
-    """Return whether a command exited within `seconds` by its agent's measurement, however late the news arrived."""
-    return exit_status.HasField("took") and exit_status.took.ToTimedelta().total_seconds() < seconds
+def _exited_in_time(
+    exit_status: execution_pb2.ExitStatus, state: _State, timeout: float | None, running_for: float
+) -> bool:
+    """Return whether a command exited by itself before its timeout, although its result arrived later.
+
+    `running_for` is the time from the agent's confirmation of the start until the timeout.
+
+    | State at the timeout | The command was in time if |
+    |---|---|
+    | Exited | It took less than `timeout`. |
+    | Running | Only a background process held its output, and it ended before the client sent SIGTERM. |
+    | Unstarted or unreachable | Never. |
+    """
+    if not exit_status.HasField("took"):
+        return False
+
+    took = exit_status.took.ToTimedelta().total_seconds()
+    if state == "running":
+        return exit_status.output_left_open and exit_status.signal != SIGTERM and took < running_for
+    return state == "exited" and took < (timeout or 0)
 
 
 def _warn_of_open_output(worker: str, exit_status: execution_pb2.ExitStatus) -> None:

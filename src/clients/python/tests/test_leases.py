@@ -637,17 +637,22 @@ def test_zero_timeout_signals_the_command_only_after_it_has_started(monkeypatch)
 
 
 @pytest.mark.parametrize(
-    ("is_running", "milliseconds", "has_timed_out"),
+    ("is_running", "milliseconds", "ending", "has_timed_out"),
     [
         # The agent's clock starts at another moment and runs at another speed, so it can show less than the timeout.
-        (True, 1, True),
+        (True, 1, {}, True),
         # An outage can delay the result of a command that has exited by itself.
-        (False, 1, False),
-        (False, 9000, True),
+        (False, 1, {}, False),
+        (False, 9000, {}, True),
+        # A command counts as running while the agent waits for a background process to close its output.
+        (True, 1, {"output_left_open": True}, False),
+        (True, 1, {"output_left_open": True, "signal": 15}, True),
+        (True, 9000, {"output_left_open": True}, True),
     ],
 )
-def test_command_times_out_if_it_had_to_be_stopped_or_took_too_long(is_running, milliseconds, has_timed_out):
-    exit_status = execution_pb2.ExitStatus(took={"seconds": milliseconds // 1000, "nanos": milliseconds % 1000 * 10**6})
+def test_command_times_out_if_it_had_to_be_stopped_or_took_too_long(is_running, milliseconds, ending, has_timed_out):
+    took = {"seconds": milliseconds // 1000, "nanos": milliseconds % 1000 * 10**6}
+    exit_status = execution_pb2.ExitStatus(took=took, **ending)
     state = execution_pb2.GetExecutionResponse(running=is_running, exit=None if is_running else exit_status)
     has_ended = threading.Event()
 
