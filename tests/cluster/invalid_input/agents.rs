@@ -200,6 +200,8 @@ pub(super) fn report(world: &Fixture) -> Method {
         .any("receipt.steps[].observed", "a flag")
         .any("receipt.steps[].tries", "is shown, not judged")
         .any("receipt.steps[].evidence", "is cut to its bound")
+        .any("receipt.steps[].root.state", "an unknown one is dropped")
+        .any("receipt.steps[].root.problem", "is cut to its bound")
         .any("receipt.steps[].removed", "is shown, not judged")
         .any("receipt.steps[].left", "is judged: anything left is unclean")
         .any("receipt.probes[].passed", "a flag")
