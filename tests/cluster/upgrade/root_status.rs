@@ -34,8 +34,7 @@ fn root_status_is_left_out_until_the_upgrade_is_finished() {
         client.write(v1::CreatePoolRequest { pool_id: "ci".into(), spec, ..Default::default() }).await?;
         let names = ["pools/ci/workers/early", "pools/ci/workers/late"];
         let workers = names.map(|name| v1::SessionWorker { name: name.into(), ..Default::default() }).into();
-        let agent =
-            FakeAgent::join_as(&client, "root-agent", v1::OpenSessionRequest { workers, ..Default::default() }).await?;
+        let agent = FakeAgent::join_with(&client, "root-agent", workers).await?;
 
         let status = v1::RootStatus { state: v1::root_status::State::BuildFailed.into(), problem: "no space".into() };
         assert_eq!(stored_status(&agent, names[0], &status).await?, None);
