@@ -11,6 +11,7 @@ use std::fmt::Write as _;
 
 use crate::figure::{Benchmark, COMPARISON_CASES, EARLIER_RELEASE_SYSTEMS, REMUDA_SYSTEMS};
 use crate::rows::Rows;
+use crate::sync_delay::SYNC_DELAY;
 
 /// The width of the chart. All of the following dimensions are in pixels too.
 const WIDTH: u32 = 760;
@@ -19,11 +20,14 @@ const MAX_BAR_LENGTH: f64 = 540.0;
 const BAR_SPACING: u32 = 24;
 const BAR_HEIGHT: u32 = 16;
 
+/// The benchmarks that the chart shows.
+const CHARTED: [Benchmark; 3] = [Benchmark::Change, Benchmark::Cycle, Benchmark::SlowCycle];
+
 /// Renders the chart as SVG, omitting groups that have no results.
 pub(crate) fn of(rows: &Rows) -> String {
     let mut body = String::new();
     let mut y = 28;
-    for line in COMPARISON_CASES.iter().filter(|line| matches!(line.figure, Benchmark::Change | Benchmark::Cycle)) {
+    for line in COMPARISON_CASES.iter().filter(|line| CHARTED.contains(&line.figure)) {
         for clients in line.clients {
             let bars: Vec<(String, f64)> = line
                 .systems
@@ -54,10 +58,12 @@ pub(crate) fn of(rows: &Rows) -> String {
 fn title(figure: Benchmark, clients: u32) -> String {
     let what = match figure {
         Benchmark::Change => "committed changes",
-        Benchmark::Cycle => "whole cycles",
+        Benchmark::Cycle | Benchmark::SlowCycle => "whole cycles",
         other => other.name(),
     };
-    format!("{what} per second, {clients} client{}", if clients == 1 { "" } else { "s" })
+    let plural = if clients == 1 { "" } else { "s" };
+    let disk = if figure.delays_syncs() { format!(", {SYNC_DELAY:?} added to every sync") } else { String::new() };
+    format!("{what} per second, {clients} client{plural}{disk}")
 }
 
 /// Draws a group of bars starting at `y`, and returns the position of the next group.

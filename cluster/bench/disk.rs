@@ -8,11 +8,12 @@ use std::io::{Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail};
 use remuda_measure::{LoadResult, Tally};
 
 use crate::figure::{Benchmark, System, measured};
 use crate::rows::Measurement;
+use crate::sync_delay::SYNC_DELAY;
 
 /// The size of each write, which matches a log entry with a few commands.
 const WRITE_BYTES: usize = 2_048;
@@ -33,7 +34,12 @@ impl Disk {
 
 impl System for Disk {
     fn measure(&mut self, figure: Benchmark, _clients: u32, time: Duration) -> Result<Measurement> {
-        ensure!(figure == Benchmark::Sync, "the disk does not support the {figure:?} benchmark");
+        let delay = match figure {
+            Benchmark::Sync => Duration::ZERO,
+            Benchmark::SlowSync => SYNC_DELAY,
+            _ => bail!("the disk does not support the {figure:?} benchmark"),
+        };
+
         let path = self.directory.join("sync");
         let mut file = File::create(&path)?;
         let bytes = vec![7; WRITE_BYTES];
@@ -50,6 +56,7 @@ impl System for Disk {
             }
             let call = Instant::now();
             file.write_all(&bytes)?;
+            std::thread::sleep(delay);
             file.sync_data()?;
             tally.succeeded("call", call.elapsed());
             made += 1;

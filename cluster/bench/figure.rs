@@ -29,10 +29,14 @@ pub(crate) enum Benchmark {
     Change,
     /// A worker's full cycle: acquired, returned, cleaned and available again.
     Cycle,
+    /// A cycle with 1 ms added to every sync, as on a network disk.
+    SlowCycle,
     /// A unary call that does nothing, as an upper bound for unary calls.
     Echo,
     /// Sequential 2 KiB writes with fsync, as an upper bound for unbatched commits.
     Sync,
+    /// The same writes with 1 ms added to every sync.
+    SlowSync,
     /// A read of one worker: a single unary call.
     Read,
     /// Acquires while the leader is killed.
@@ -67,15 +71,20 @@ pub(crate) struct BenchmarkCase {
 /// The systems that can lease workers. `postgres-quorum` is PostgreSQL with two standbys and quorum commit.
 const POOL_SYSTEMS: &[&str] =
     &["remuda", "streamed", "earlier", "earlier-streamed", "etcd", "postgres", "postgres-quorum"];
+/// The systems that can lease workers and whose syncs can be delayed.
+const DELAYABLE_SYSTEMS: &[&str] =
+    &["remuda", "streamed", "earlier", "earlier-streamed", "postgres", "postgres-quorum"];
 /// The systems that can fail over. `etcd-tuned` is etcd with a short election timeout.
 const REPLICATED_SYSTEMS: &[&str] = &["remuda", "earlier", "etcd", "etcd-tuned"];
 
 /// The benchmarks that compare Remuda with other systems and, if requested, with an earlier release.
-pub(crate) const COMPARISON_CASES: [BenchmarkCase; 8] = [
+pub(crate) const COMPARISON_CASES: [BenchmarkCase; 10] = [
     BenchmarkCase { figure: Benchmark::Sync, clients: &[1], systems: &["disk"] },
     BenchmarkCase { figure: Benchmark::Echo, clients: &[1, 64, 256], systems: &["echo"] },
     BenchmarkCase { figure: Benchmark::Change, clients: &[1, 64, 256], systems: POOL_SYSTEMS },
     BenchmarkCase { figure: Benchmark::Cycle, clients: &[1, 16, 64, 256], systems: POOL_SYSTEMS },
+    BenchmarkCase { figure: Benchmark::SlowSync, clients: &[1], systems: &["disk"] },
+    BenchmarkCase { figure: Benchmark::SlowCycle, clients: &[1, 16, 64, 256], systems: DELAYABLE_SYSTEMS },
     BenchmarkCase { figure: Benchmark::Crash, clients: &[1], systems: REPLICATED_SYSTEMS },
     BenchmarkCase { figure: Benchmark::Freeze, clients: &[1], systems: REPLICATED_SYSTEMS },
     BenchmarkCase { figure: Benchmark::Failover, clients: &[1], systems: &["remuda", "earlier"] },
@@ -101,8 +110,10 @@ impl Benchmark {
         match self {
             Self::Change => "change",
             Self::Cycle => "cycle",
+            Self::SlowCycle => "slow-cycle",
             Self::Echo => "echo",
             Self::Sync => "sync",
+            Self::SlowSync => "slow-sync",
             Self::Read => "read",
             Self::Failover => "failover",
             Self::Connection => "connection",
@@ -110,6 +121,11 @@ impl Benchmark {
             Self::Freeze => "freeze",
             Self::ClientFreeze => "client-freeze",
         }
+    }
+
+    /// Returns `true` if this benchmark runs on systems whose syncs are delayed.
+    pub(crate) fn delays_syncs(self) -> bool {
+        matches!(self, Self::SlowCycle | Self::SlowSync)
     }
 
     /// Returns the fault that this benchmark injects, if it measures nothing but the time without writes.

@@ -7,7 +7,8 @@
 //!   report  rows.jsonl · table.md · chart.svg
 //! ```
 //! An interrupted run resumes where it stopped, because measurements with a stored result are skipped.
-//! docs/development/benchmarks.md explains the settings of each system.
+//! docs/development/benchmarks.md explains the settings of each system. The benchmarks of a slow disk run on a second
+//! set of systems, whose syncs are delayed.
 //!
 //! `--earlier` adds an earlier release to the comparison. `--secure` instead compares Remuda with and without TLS and
 //! accounts. The `growth` subcommand measures how Remuda scales with more workers, agents, watchers and clients.
@@ -30,6 +31,7 @@ mod processor;
 mod remuda;
 mod replicas;
 mod rows;
+mod sync_delay;
 mod table;
 
 use std::collections::BTreeMap;
@@ -48,6 +50,7 @@ use figure::{
     SECURITY_CASES, System, slots,
 };
 use rows::{Rows, Run};
+use sync_delay::{SYNC_DELAY, SyncDelay};
 
 /// Compare Remuda's performance with etcd, PostgreSQL and an echo server.
 #[derive(Debug, Parser)]
@@ -183,11 +186,19 @@ fn compare(args: &Args) -> Result<()> {
         let directory = tempfile::Builder::new().prefix("remuda-bench-").tempdir_in(&args.data)?;
         // PostgreSQL runs as its own user and needs access to its directory.
         std::fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-        let needed: Vec<&str> = remaining.iter().map(|(_, slot)| slot.system.as_str()).collect();
         let runtime = Arc::new(tokio::runtime::Builder::new_multi_thread().enable_all().build()?);
         process::install_signal_handlers(&runtime, directory.path())?;
-        let mut systems = start(args, &executable_dir, directory.path(), &needed, &runtime)?;
+
+        let start_systems = |delays_syncs: bool| {
+            let needed = remaining.iter().filter(|(figure, _)| figure.delays_syncs() == delays_syncs);
+            let needed: Vec<&str> = needed.map(|(_, slot)| slot.system.as_str()).collect();
+            start(args, &executable_dir, directory.path(), &needed, delays_syncs, &runtime)
+        };
+        let mut ordinary_systems = start_systems(false)?;
+        let mut delayed_systems = start_systems(true)?;
+
         for (figure, slot) in remaining {
+            let systems = if figure.delays_syncs() { &mut delayed_systems } else { &mut ordinary_systems };
             let system = systems.get_mut(&slot.system).with_context(|| slot.system.clone())?;
             let measured = system.measure(*figure, slot.clients, Duration::from_secs(args.seconds));
             let measured = measured.with_context(|| format!("{slot:?}"))?;
@@ -208,15 +219,24 @@ fn compare(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Starts the systems named in `needed`.
+/// Starts the systems named in `needed`, in a new subdirectory of `parent`.
 fn start(
     args: &Args,
     executable_dir: &Path,
-    directory: &Path,
+    parent: &Path,
     needed: &[&str],
+    delays_syncs: bool,
     runtime: &Arc<Runtime>,
 ) -> Result<BTreeMap<String, Box<dyn System>>> {
     let mut systems: BTreeMap<String, Box<dyn System>> = BTreeMap::new();
+    if needed.is_empty() {
+        return Ok(systems);
+    }
+
+    let directory = &parent.join(if delays_syncs { "slow" } else { "plain" });
+    std::fs::create_dir(directory)?;
+    let sync_delay = delays_syncs.then(|| SyncDelay::build(directory, SYNC_DELAY)).transpose()?;
+
     for system_names in [REMUDA_SYSTEMS, SECURE_SYSTEMS, EARLIER_RELEASE_SYSTEMS] {
         if !needed.iter().any(|name| system_names.contains(name)) {
             continue;
@@ -231,6 +251,7 @@ fn start(
             &directory.join(system_names[0]),
             args.workers,
             system_names == SECURE_SYSTEMS,
+            sync_delay.as_ref(),
         )?;
         let [name, streamed] = system_names.map(str::to_owned);
         systems.insert(streamed, Box::new(unary.streamed()));
@@ -253,7 +274,13 @@ fn start(
                 let standby_count = if system == "postgres" { 0 } else { 2 };
                 let programs =
                     postgres::programs().context("PostgreSQL is not installed; see docs/development/benchmarks.md")?;
-                Box::new(postgres::Postgres::start(&programs, &directory.join(system), standby_count, args.workers)?)
+                Box::new(postgres::Postgres::start(
+                    &programs,
+                    &directory.join(system),
+                    standby_count,
+                    args.workers,
+                    sync_delay.as_ref(),
+                )?)
             }
             other => bail!("there is no system {other}"),
         };
@@ -317,6 +344,7 @@ mod tests {
         let one_question = " --earlier 23df20b --only remuda,earlier --figures cycle --clients 64";
         assert_eq!(chosen(one_question), (2, "earlier remuda".to_owned()));
         assert_eq!(chosen(" --remuda /usr/bin/remuda --only remuda").1, "remuda");
+        assert_eq!(chosen(" --figures slow-cycle").1, "postgres postgres-quorum remuda streamed");
         assert_eq!(chosen(" --secure").1, "remuda secure secure-streamed streamed");
         assert_eq!(chosen(" --secure --figures failover"), (2, "remuda secure".to_owned()));
         assert!(Args::try_parse_from(["remuda-bench", "--secure", "--earlier", "23df20b"]).is_err());

@@ -22,6 +22,7 @@ use crate::figure::{Benchmark, ROW_BYTES, System};
 use crate::process::run_with_stderr_callback;
 use crate::processor::CpuMeter;
 use crate::rows::{Costs, Measurement};
+use crate::sync_delay::SyncDelay;
 use servers::Servers;
 pub(crate) use servers::programs;
 
@@ -44,8 +45,14 @@ pub(crate) struct Postgres {
 
 impl Postgres {
     /// Starts a primary and `standby_count` standbys in `directory`, and creates the table.
-    pub(crate) fn start(programs: &Path, directory: &Path, standby_count: usize, workers: u32) -> Result<Self> {
-        let servers = Servers::start(programs, directory, standby_count)?;
+    pub(crate) fn start(
+        programs: &Path,
+        directory: &Path,
+        standby_count: usize,
+        workers: u32,
+        sync_delay: Option<&SyncDelay>,
+    ) -> Result<Self> {
+        let servers = Servers::start(programs, directory, standby_count, sync_delay)?;
 
         let row = ROW_BYTES - 64;
         let schema = format!(
@@ -67,7 +74,7 @@ impl System for Postgres {
 
         let script = match figure {
             Benchmark::Change => CHANGE_SCRIPT,
-            Benchmark::Cycle => CYCLE_SCRIPT,
+            Benchmark::Cycle | Benchmark::SlowCycle => CYCLE_SCRIPT,
             _ => anyhow::bail!("PostgreSQL does not support the {figure:?} benchmark"),
         };
         ensure!(clients <= self.workers, "{clients} clients need one worker each; increase --workers");

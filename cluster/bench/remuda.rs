@@ -33,6 +33,7 @@ use crate::figure::{Benchmark, CONNECTIONS, System};
 use crate::processor::{CpuMeter, MeasuredProcesses};
 use crate::replicas::Replicas;
 use crate::rows::{Costs, Measurement};
+use crate::sync_delay::SyncDelay;
 
 /// The load for the failover benchmark. The rate keeps an acquire pending throughout, without exhausting the workers.
 const FAILOVER_ARGS: [&str; 9] =
@@ -51,8 +52,14 @@ pub(crate) struct Remuda {
 
 impl Remuda {
     /// Starts three replicas in `directory` for unary calls. `secure` enables TLS and accounts.
-    pub(crate) fn start(program: &Path, directory: &Path, workers: u32, secure: bool) -> Result<Self> {
-        let replicas = Rc::new(RefCell::new(Replicas::start(program, directory, secure)?));
+    pub(crate) fn start(
+        program: &Path,
+        directory: &Path,
+        workers: u32,
+        secure: bool,
+        sync_delay: Option<&SyncDelay>,
+    ) -> Result<Self> {
+        let replicas = Rc::new(RefCell::new(Replicas::start_with_delay(program, directory, secure, sync_delay)?));
         Ok(Self { replicas, workers, streamed: false })
     }
 
@@ -68,14 +75,16 @@ impl System for Remuda {
         replicas.ensure_running()?;
         let operation = match figure {
             Benchmark::Change => "acquire",
-            Benchmark::Cycle => "cycle",
+            Benchmark::Cycle | Benchmark::SlowCycle => "cycle",
             Benchmark::Read => "get",
             Benchmark::Failover => return failover_under_load(&mut replicas, Fault::Crash),
             Benchmark::ClientFreeze => return failover_under_load(&mut replicas, Fault::Freeze),
             Benchmark::Crash => return measure_failover(&mut replicas, Fault::Crash),
             Benchmark::Freeze => return measure_failover(&mut replicas, Fault::Freeze),
             Benchmark::Connection => return connection(&replicas, clients, time),
-            Benchmark::Echo | Benchmark::Sync => bail!("Remuda does not support the {figure:?} benchmark"),
+            Benchmark::Echo | Benchmark::Sync | Benchmark::SlowSync => {
+                bail!("Remuda does not support the {figure:?} benchmark")
+            }
         };
         let leader = replicas.wait_for_leader()?;
         let mut followers = replicas.processes();

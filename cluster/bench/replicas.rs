@@ -12,6 +12,7 @@ use remuda_testbed::{Ports, Process, ReplicaOptions, ReplicaSet, settings};
 use serde_json::Value;
 
 use crate::process::{SHUTDOWN_TIMEOUT, kill_daemon, run_checked, run_with_stderr_callback, start_daemon, until};
+use crate::sync_delay::SyncDelay;
 
 /// How long to wait for a leader after a start or restart. With a million workers, each replica has to load a gigabyte.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,28 +29,50 @@ pub(crate) struct Replicas {
     pub(crate) set: ReplicaSet<PathBuf>,
     /// The flags that pass the CA and the access token. Empty for a plain-text cluster.
     access: Vec<String>,
+    sync_delay: Option<SyncDelay>,
 }
 
 impl Replicas {
     /// Starts the replicas with their files in `directory`, and waits for a leader. `secure` enables TLS and accounts.
     pub(crate) fn start(program: &Path, directory: &Path, secure: bool) -> Result<Self> {
+        Self::start_with_delay(program, directory, secure, None)
+    }
+
+    /// Starts the replicas like [`start`](Self::start), and delays their syncs if `sync_delay` is given.
+    pub(crate) fn start_with_delay(
+        program: &Path,
+        directory: &Path,
+        secure: bool,
+        sync_delay: Option<&SyncDelay>,
+    ) -> Result<Self> {
         std::fs::create_dir_all(directory)?;
         let protection = if secure { certificates(program, directory)? } else { String::new() };
         let options = ReplicaOptions { elections: settings::PRODUCTION, tables: &protection, ..Default::default() };
         let set = ReplicaSet::new(program, directory.to_owned(), Ports::take()?, options)?;
 
-        let mut replicas = Self { program: program.to_owned(), client: program.to_owned(), set, access: Vec::new() };
+        let mut replicas = Self {
+            program: program.to_owned(),
+            client: program.to_owned(),
+            set,
+            access: Vec::new(),
+            sync_delay: sync_delay.cloned(),
+        };
         (0..3).try_for_each(|replica| replicas.begin(replica, &[]))?;
         if secure {
             replicas.access = replicas.first_account()?;
         }
         replicas.wait_for_leader()?;
+
+        if let Some(sync_delay) = sync_delay {
+            replicas.wait_until_caught_up()?;
+            replicas.processes().into_iter().try_for_each(|pid| sync_delay.ensure_loaded(pid))?;
+        }
         Ok(replicas)
     }
 
     /// Starts a separate cluster with the same configuration in `directory`.
     pub(crate) fn start_another(&self, directory: &Path) -> Result<Self> {
-        Self::start(&self.program, directory, !self.access.is_empty())
+        Self::start_with_delay(&self.program, directory, !self.access.is_empty(), self.sync_delay.as_ref())
     }
 
     /// Creates an admin account through a replica's admin socket, and returns the flags for calling as that account.
@@ -67,7 +90,9 @@ impl Replicas {
 
     /// Starts a stopped replica, overriding its settings with the given environment variables.
     pub(crate) fn begin(&mut self, replica: usize, overrides: &[(&str, &str)]) -> Result<()> {
-        start_daemon(&mut self.set.replicas[replica], overrides)
+        let mut variables = overrides.to_vec();
+        variables.extend(self.sync_delay.as_ref().map(SyncDelay::variable));
+        start_daemon(&mut self.set.replicas[replica], &variables)
     }
 
     /// Kills a replica with SIGKILL.

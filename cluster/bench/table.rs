@@ -7,6 +7,9 @@ use std::fmt::Write as _;
 use crate::figure::{Benchmark, BenchmarkCase, REMUDA_SYSTEMS};
 use crate::rows::{Costs, RoundsSummary, Rows};
 
+/// The number of commits that a cycle waits for in turn: the acquire, the return and the agent's report.
+const SYNCS_PER_CYCLE: f64 = 3.0;
+
 /// Describes a cost by its label, a function that extracts it and a function that formats it.
 type Column = (&'static str, fn(&Costs) -> Option<f64>, fn(f64) -> String);
 
@@ -51,6 +54,7 @@ pub(crate) fn of(rows: &Rows, lines: &[BenchmarkCase]) -> String {
         }
     }
     text.push_str(&ceiling(rows));
+    text.push_str(&sync_limit(rows));
     text.push_str(&costs(rows, lines));
     text
 }
@@ -134,6 +138,25 @@ fn ceiling(rows: &Rows) -> String {
     text
 }
 
+/// Formats the most cycles per second that one client could reach if it waited for nothing but the disk.
+fn sync_limit(rows: &Rows) -> String {
+    let mut text = String::new();
+    for (cycle, sync) in [(Benchmark::Cycle, Benchmark::Sync), (Benchmark::SlowCycle, Benchmark::SlowSync)] {
+        let ours = rows.sum(cycle.name(), "remuda", 1);
+        let disk = rows.sum(sync.name(), "disk", 1);
+        if let (Some(ours), Some(disk)) = (ours, disk) {
+            let limit = disk.per_second / SYNCS_PER_CYCLE;
+            let _ = writeln!(
+                text,
+                "\nIn `{}`, three syncs in a row limit one client to {limit:.0} per second. Remuda reaches {:.0} % of that.",
+                cycle.name(),
+                100.0 * ours.per_second / limit
+            );
+        }
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use remuda_measure::ProcessorTime;
@@ -164,6 +187,28 @@ mod tests {
         assert!(table.contains("Clients: 64; acquires reach 40 % of the echo's rate."), "{table}");
         assert!(!table.contains("postgres"), "a system that was not measured must have no row: {table}");
         assert!(!table.contains("each costs"), "{table}");
+    }
+
+    #[test]
+    fn compares_each_cycle_with_the_limit_of_its_own_disk() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut rows = Rows::open(&directory.path().join("rows.jsonl"), run("abc")).unwrap();
+        for (figure, system, rate) in [
+            ("sync", "disk", 9_000.0),
+            ("cycle", "remuda", 300.0),
+            ("slow-sync", "disk", 600.0),
+            ("slow-cycle", "remuda", 150.0),
+        ] {
+            rows.add(slot(figure, system, 1, 1), measured(rate), 5).unwrap();
+        }
+
+        let table = of(&rows, &COMPARISON_CASES);
+        for line in [
+            "`cycle`, three syncs in a row limit one client to 3000 per second. Remuda reaches 10 %",
+            "`slow-cycle`, three syncs in a row limit one client to 200 per second. Remuda reaches 75 %",
+        ] {
+            assert!(table.contains(line), "{line} is not in\n{table}");
+        }
     }
 
     #[test]

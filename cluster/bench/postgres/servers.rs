@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::process::{Process, run_checked, until};
 use crate::processor::MeasuredProcesses;
+use crate::sync_delay::SyncDelay;
 
 /// How long to wait for the primary to accept connections, or for the standbys to catch up.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,14 +45,19 @@ pub(super) struct Servers {
 impl Servers {
     /// Starts a primary and `standby_count` standbys in `directory`. As in Raft, a commit waits until a majority of
     /// all servers has synced it.
-    pub(super) fn start(programs: &Path, directory: &Path, standby_count: usize) -> Result<Self> {
+    pub(super) fn start(
+        programs: &Path,
+        directory: &Path,
+        standby_count: usize,
+        sync_delay: Option<&SyncDelay>,
+    ) -> Result<Self> {
         let primary_directory = ServerDirectory::create(programs, directory.join("primary"))?;
         run_checked(primary_directory.command("initdb").args(["--auth", "trust", "--username", USER]))?;
 
         // Each base backup runs a checkpoint, which would delete the log that an earlier standby still has to fetch.
         let quorum = format!("synchronous_standby_names=ANY {} (*)", standby_count.div_ceil(2));
         let replication_settings: &[&str] = if standby_count > 0 { &[&quorum, "wal_keep_size=1GB"] } else { &[] };
-        let primary = primary_directory.start_server(replication_settings)?;
+        let primary = primary_directory.start_server(replication_settings, sync_delay)?;
         let mut servers = Self { standbys: Vec::new(), primary, primary_directory };
         servers.wait_until_ready()?;
 
@@ -60,10 +66,14 @@ impl Servers {
             let mut backup = standby.command("pg_basebackup");
             backup.args(["--pgdata=data", "--write-recovery-conf", "--checkpoint=fast", "--username", USER]);
             run_checked(backup.arg("--host").arg(&servers.primary_directory.path))?;
-            servers.standbys.push(standby.start_server(&[])?);
+            servers.standbys.push(standby.start_server(&[], sync_delay)?);
         }
 
         servers.wait_until_ready()?;
+        if let Some(sync_delay) = sync_delay {
+            let mut all = servers.standbys.iter().chain([&servers.primary]);
+            all.try_for_each(|server| sync_delay.ensure_loaded(server.id()))?;
+        }
         Ok(servers)
     }
 
@@ -134,9 +144,9 @@ impl ServerDirectory {
         command
     }
 
-    fn start_server(&self, extra_settings: &[&str]) -> Result<Process> {
+    fn start_server(&self, extra_settings: &[&str], sync_delay: Option<&SyncDelay>) -> Result<Process> {
         let mut command = self.command("postgres");
-        command.arg("-k").arg(&self.path);
+        command.arg("-k").arg(&self.path).envs(sync_delay.map(SyncDelay::variable));
         for setting in SETTINGS.iter().chain(extra_settings) {
             command.args(["-c", setting]);
         }
@@ -166,7 +176,7 @@ mod tests {
             return Ok(());
         };
         let directory = tempfile::Builder::new().permissions(std::fs::Permissions::from_mode(0o755)).tempdir()?;
-        let mut servers = Servers::start(&programs, directory.path(), 2)?;
+        let mut servers = Servers::start(&programs, directory.path(), 2, None)?;
         let start_commit = |servers: &Servers, table: &str| {
             let sql = format!("CREATE TABLE {table} ()");
             Process::start("psql", servers.client("psql").args(["-c", &sql]), &directory.path().join(table))
