@@ -196,7 +196,6 @@ impl Model {
             Reason::Retirement => place != Place::Retired,
             Reason::Broken | Reason::DoNotReuse => place == Place::Maintenance,
         });
-        self.is_agent_stopping &= matches!(via, Via::AnnByHost | Via::BobByHost);
     }
 
     /// Removes the entries that `ends` selects, as far as `via` may.

@@ -95,8 +95,8 @@ impl Undo<'_> {
     /// | Has a selection that gave one of them | Those of the selection, and those without a source |
     /// | Has another selection | All, except other actors' orders for the named worker |
     ///
-    /// A selection never cancels an agent's departure. If it has a cordon or drain to take back, an uncordon also spares
-    /// the Maintenance of other actors, which it could end only because the agent has been away.
+    /// If a selection has a cordon or drain to take back, its uncordon also spares the Maintenance of other actors,
+    /// which it could end only because the agent has been away.
     pub(crate) fn select(self, records: &[Obligation], state: &WorkerState) -> impl Fn(&Obligation) -> bool {
         let is_limited = self.is_limited_to_selection(records, state);
         let is_own_cordon = |record: &Obligation| {
@@ -107,7 +107,6 @@ impl Undo<'_> {
         move |record| {
             let is_own = *record.audit.actor == *self.actor;
             let is_in_scope = match self.source {
-                Source::Selection(_) if record.kind == ObligationKind::Departure => false,
                 Source::Selection(_) if ends_own_cordon && record.uncordon_ends == UncordonEnds::Always && !is_own => {
                     false
                 }
@@ -135,12 +134,14 @@ impl UndoCommand {
         }
 
         match record.kind {
-            Kind::Maintenance | Kind::Hold | Kind::Departure => true,
+            Kind::Maintenance | Kind::Hold => true,
             Kind::Retirement => !matches!(state, WorkerState::Retired { reason, .. } if !reason.allows_return()),
             // An operator can have inspected the worker only in Maintenance.
             Kind::Broken | Kind::DoNotReuse | Kind::FailedCheck(_) | Kind::Quarantine => {
                 state.kind() == StateKind::Maintenance
             }
+            // Only the agent can take back its departure, because it would still stop and kill the next job.
+            Kind::Departure => false,
             Kind::Cordon | Kind::Drain | Kind::Preemption | Kind::UncleanedJob => false,
         }
     }
