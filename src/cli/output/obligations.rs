@@ -33,20 +33,23 @@ pub(crate) fn describe(obligation: &Obligation) -> String {
     if obligation.reason.is_empty() { subject } else { format!("{subject}: {}", obligation.reason) }
 }
 
+/// Describes an obligation, and says how soon its deadline is if it has one.
+pub(crate) fn describe_with_deadline(obligation: &Obligation) -> String {
+    let description = describe(obligation);
+    if obligation.remaining.is_none() {
+        return description;
+    }
+
+    let event = match obligation.kind() {
+        Kind::Drain | Kind::Preemption => "the lease ends",
+        Kind::Hold => "ends",
+        _ => "retried",
+    };
+    format!("{description} ({event} in {})", format_rough_duration(obligation.remaining))
+}
+
 /// Lists a worker's obligations with their deadlines, one on each line.
 pub(crate) fn list(worker: &v1::Worker) -> String {
-    let line = |obligation: &Obligation| {
-        let description = remuda_daemon::escape::line(&describe(obligation)).into_owned();
-        if obligation.remaining.is_none() {
-            return description;
-        }
-
-        let event = match obligation.kind() {
-            Kind::Drain | Kind::Preemption => "the lease ends",
-            Kind::Hold => "ends",
-            _ => "retried",
-        };
-        format!("{description} ({event} in {})", format_rough_duration(obligation.remaining))
-    };
+    let line = |obligation| remuda_daemon::escape::line(&describe_with_deadline(obligation)).into_owned();
     worker.obligations.iter().map(line).collect::<Vec<_>>().join("\n")
 }

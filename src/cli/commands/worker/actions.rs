@@ -215,14 +215,13 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<(), Fail
         AfterDrainArg::Maintenance => WorkerAction::Drain { deadline, then: Then::Maintenance, epoch },
         AfterDrainArg::Retired => WorkerAction::Drain { deadline, then: Then::Retired, epoch },
     };
-    if args.no_wait || !args.operation.workers.is_empty() {
-        return apply_action(context, &args.operation, wanted).await;
-    }
+
     let client = context.client()?;
     let (responses, failure) = send_action_to_workers(&client, &args.operation, wanted).await?;
-    if let Some(failure) = failure {
+    responses.iter().for_each(|response| report_stricter_orders(&response.worker, args.then, may_finish));
+    if args.no_wait || !args.operation.workers.is_empty() || failure.is_some() {
         print_responses(context.output, &args.operation, responses)?;
-        return Err(failure);
+        return failure.map_or(Ok(()), Err);
     }
 
     let drained = responses.iter().map(|response| response.worker.name.as_str()).collect();
@@ -279,10 +278,8 @@ async fn send_action_to_workers(
         match result {
             Ok(response) => {
                 match action {
-                    WorkerAction::Cordon => report_replaced_reason(worker, &response.worker),
-                    WorkerAction::Drain { then, .. } => {
-                        report_replaced_reason(worker, &response.worker);
-                        report_stricter_orders(&response.worker, then);
+                    WorkerAction::Cordon | WorkerAction::Drain { .. } => {
+                        report_replaced_reason(worker, &response.worker)
                     }
                     WorkerAction::Resume if response.removed.is_empty() => {
                         report_unlisted_revocation(worker, &response.worker)
@@ -323,18 +320,20 @@ fn report_replaced_reason(before: &Worker, after: &Worker) {
 }
 
 /// Warns if another order ends the worker's lease before the drain that it has just got, or retires it afterward.
-fn report_stricter_orders(worker: &Worker, then: Then) {
+/// `may_finish` is `true` if that drain has no deadline.
+fn report_stricter_orders(worker: &Worker, then: AfterDrainArg, may_finish: bool) {
     let drains = worker.obligations.iter().filter(|order| order.kind() == Kind::Drain);
-    let own_deadline = drains.map(|drain| drain.deadline_ms).next_back().unwrap_or_default();
+    let last_deadline = drains.map(|drain| drain.deadline_ms).next_back().unwrap_or_default();
+    let own_deadline = if may_finish { u64::MAX } else { last_deadline };
     let is_stricter = |order: &&v1::Obligation| match order.kind() {
         Kind::Drain => (1..own_deadline).contains(&order.deadline_ms),
-        Kind::Retirement => then != Then::Retired,
+        Kind::Retirement => !matches!(then, AfterDrainArg::Retired),
         _ => false,
     };
 
     for order in worker.obligations.iter().filter(is_stricter) {
-        let warning =
-            format!("warning: {} has a stricter order: {}", short_name(&worker.name), obligations::describe(order));
+        let order = obligations::describe_with_deadline(order);
+        let warning = format!("warning: {} has a stricter order: {order}", short_name(&worker.name));
         streams::print_note(remuda_daemon::escape::line(&warning));
     }
 }

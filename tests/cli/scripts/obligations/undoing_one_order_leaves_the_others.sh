@@ -57,10 +57,18 @@ as ann drain db/a --deadline 5m --then retired
 remuda worker drain --host h --deadline 1h --actor bob &> drained & drain=$!
 when 'grep retirement drained'; quiet as ann uncordon db/a; wait $drain; echo $?; cat drained
 #> 1
-#> warning: db/a has a stricter order: drain by ann
+#> warning: db/a has a stricter order: drain by ann (the lease ends in {})
 #> warning: db/a has a stricter order: retirement by ann
 #> error: somebody has undone the drain, so these workers take jobs: db/a
 quiet remuda return; quiet as bob uncordon --host h
+
+## a drain without a deadline says that an earlier deadline still applies
+start_agent agent; when_workers available 3; quiet remuda acquire --pool db/a --ttl 1m
+as ann drain --host h --deadline 5m --no-wait
+as ann drain --host h --no-wait
+#> warning: db/a has a stricter order: drain of host=h by ann (the lease ends in {})
+quiet as ann uncordon --host h; as ann drain --host h --no-wait
+quiet remuda return; quiet as ann uncordon --host h
 
 ## a drain waits for a former holder whose agent is gone
 start_agent agent; when_workers available 3; quiet remuda acquire --pool db/a
@@ -73,5 +81,6 @@ quiet remuda worker confirm-stopped db/a; wait $drain; quiet remuda worker uncor
 ## a host's drain does not cancel a retirement
 start_agent agent; when_workers available 3; quiet remuda acquire --pool db/a
 as ann retire db/a; as bob drain --host h --then maintenance --no-wait; remuda return &> /dev/null; when_workers maintenance 3
+#> warning: db/a has a stricter order: retirement by ann
 quiet as bob resume --host h; when_workers available 2; when_workers retired 1; remuda worker list --state retired -o jsonl | jq -r .name
 #> pools/db/workers/a
