@@ -99,7 +99,9 @@ fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> 
 /// Returns the working directory, file index path and lease epoch that a project sync uses for the current job.
 fn project_location() -> project::ProjectLocation {
     let lease = std::env::var("REMUDA_EPOCH").ok().and_then(|epoch| epoch.parse().ok()).unwrap_or_default();
-    project::ProjectLocation { folder: ".".into(), list: expand_home(OsStr::new("~/.cache/remuda/project")), lease }
+    let cache = expand_home(OsStr::new("~/.cache"));
+    let shared_sources = cache.join(project::SHARED_SOURCES_FILE);
+    project::ProjectLocation { folder: ".".into(), list: cache.join("remuda/project"), shared_sources, lease }
 }
 
 /// Returns standard output as a file, bypassing line buffering.

@@ -35,6 +35,7 @@ mod results;
 mod root;
 mod rules;
 mod send;
+mod shared_sources;
 mod stream;
 mod sweep;
 #[cfg(test)]
@@ -49,6 +50,7 @@ pub(super) use results::send_results;
 pub use root::reject_if_too_broad;
 pub use rules::Rules;
 pub use send::{Progress, Sent, Source, list_modified, send};
+pub use shared_sources::SHARED_SOURCES_FILE;
 
 /// The maximum number of files in a project. Both sides keep the list in memory, at about 200 bytes per file.
 pub const FILES_MAX: usize = 1_000_000;
@@ -75,6 +77,8 @@ pub(super) struct ProjectLocation {
     pub(super) folder: PathBuf,
     /// The path of the file that lists the project files last sent to this worker, with their hashes.
     pub(super) list: PathBuf,
+    /// The path of the record that all checkouts with the same cache share. See `shared_sources.rs`.
+    pub(super) shared_sources: PathBuf,
     /// The epoch (fencing token) of the job's lease.
     pub(super) lease: u64,
 }

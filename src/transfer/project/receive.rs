@@ -22,7 +22,7 @@ use super::files::{self, ProjectTree, is_in_git_directory, parent_of};
 use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, finalize_content_hash};
 use super::order::{TIME_STEP, UNRANKED, advance_times};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
-use super::{FILES_MAX, ProjectLocation, groups, protocol_error, repository, shorten_path_list, sweep};
+use super::{FILES_MAX, ProjectLocation, groups, protocol_error, repository, shared_sources, shorten_path_list, sweep};
 use crate::stage::{self, StagingDirectory};
 use crate::{Report, as_path, is_below, with_path};
 
@@ -104,6 +104,7 @@ pub(crate) fn receive(
                 incoming.write(&file, kind, &mut from).inspect_err(|_| drop(incoming.remove(&file.path)))?;
             }
             Part::Done(done) if done.repositories.iter().all(|path| path.is_empty() || is_below(path)) => {
+                incoming.date_shared_sources(location)?;
                 return incoming.restore_order(&ranks).map(|()| done);
             }
             _ => return Err(protocol_error("received an unexpected message")),
@@ -259,6 +260,18 @@ impl IncomingProject {
     /// Returns the modification time for a received file, which is later than that of any earlier job's product.
     fn time_of(&self, file: &ProjectFile) -> SystemTime {
         self.time + TIME_STEP * file.rank.min(FILES_MAX as u32)
+    }
+
+    /// Makes each file newer than anything in `~/.cache` that was built from another checkout's version of it.
+    fn date_shared_sources(&mut self, location: &ProjectLocation) -> io::Result<()> {
+        for (path, earliest) in shared_sources::record(location, &self.files, self.time) {
+            let stamp =
+                self.files[&path].stamp.or_else(|| Some(FileStatSnapshot::of(&self.tree.metadata(&path).ok()??)));
+            if stamp.is_some_and(|stamp| stamp.modified() < earliest) {
+                self.touch(&path, earliest)?;
+            }
+        }
+        Ok(())
     }
 
     /// Gives the project's files the order of `ranks`, which is sorted by path. Earlier clients send no ranks.

@@ -79,7 +79,12 @@ impl SyncFixture {
             index: Some(self.path("index")),
             ignored: ProjectDone { git: true, ..ProjectDone::default() },
         };
-        let place = ProjectLocation { folder: self.path("there"), list: self.path("list"), lease };
+        let place = ProjectLocation {
+            folder: self.path("there"),
+            list: self.path("list"),
+            shared_sources: self.path("cache/sources"),
+            lease,
+        };
         let (asked, ask) = io::pipe()?;
         let (answered, answer) = io::pipe()?;
         let worker = std::thread::spawn(move || receive(&place, asked, answer, &mut Report::new(drop)));
@@ -445,7 +450,12 @@ fn results_over_the_limit_are_counted_and_the_stream_stays_valid() {
         let content: Vec<u8> = (0..4000 + number).map(|_| random.random()).collect();
         fs::write(pair.path(&format!("there/{number:03}")), content).unwrap();
     }
-    let place = ProjectLocation { folder: pair.path("there"), list: pair.path("list"), lease: 1 };
+    let place = ProjectLocation {
+        folder: pair.path("there"),
+        list: pair.path("list"),
+        shared_sources: pair.path("cache/sources"),
+        lease: 1,
+    };
     let lines = Arc::new(Mutex::new(Vec::new()));
     let collected = Arc::clone(&lines);
     let mut report = Report::new(move |line| collected.lock().unwrap().push(line));

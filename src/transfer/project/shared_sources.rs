@@ -1,0 +1,60 @@
+//! Keeps a build directory in `~/.cache` from giving one checkout the products of another.
+//!
+//! Each checkout has its own working directory, but all of them appear at the same path and share `~/.cache`. A product
+//! there is only right for the current sources if every source that has changed since its build is newer than it. This
+//! module therefore records when each path last got other contents, whichever checkout sent them.
+
+use std::collections::HashMap;
+use std::fs;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use remuda_daemon::atomic_file::{AtomicFile, Durability, folder_of};
+
+use super::ProjectLocation;
+use super::files::is_in_git_directory;
+use super::index::{ContentHash, FileHashEntry};
+
+/// The name of the record in `~/.cache`.
+pub const SHARED_SOURCES_FILE: &str = "remuda.sources";
+
+/// The last contents of each path, and the earliest modification time that they may have.
+type Record = HashMap<Vec<u8>, (ContentHash, SystemTime)>;
+
+/// Records the `files` of a sync that began at `now`, and returns the earliest time that each may have. Files that may
+/// have any time are left out.
+pub(super) fn record(
+    location: &ProjectLocation,
+    files: &HashMap<Vec<u8>, FileHashEntry>,
+    now: SystemTime,
+) -> Vec<(Vec<u8>, SystemTime)> {
+    let path = &location.shared_sources;
+    // A job may have put anything at this path, such as a pipe.
+    let bytes = fs::symlink_metadata(path).is_ok_and(|found| found.is_file()).then(|| fs::read(path).ok()).flatten();
+    let before: Record = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default();
+
+    // If nothing can have been built from other contents, the files keep their times and the checkout stays warm.
+    let changed_at = if !before.is_empty() && has_other_entries(location) { now } else { UNIX_EPOCH };
+    let sources = files.iter().filter(|(path, _)| !is_in_git_directory(path)).map(|(path, file)| {
+        let unchanged = before.get(path).filter(|(hash, _)| *hash == file.hash);
+        (path.clone(), (file.hash, unchanged.map_or(changed_at, |(_, time)| now.min(*time))))
+    });
+    let after: Record = sources.collect();
+
+    if after != before
+        && let Ok(bytes) = postcard::to_allocvec(&after)
+    {
+        let temporary = path.with_extension(uuid::Uuid::new_v4().simple().to_string());
+        // Ignore errors, as for the index. A job can make this directory unusable, which must not fail later jobs.
+        let _ = fs::create_dir_all(folder_of(path));
+        let _ = AtomicFile { path, temporary: &temporary, mode: 0o600, synced: Durability::Nothing }.write(&bytes);
+    }
+    after.into_iter().map(|(path, (_, time))| (path, time)).filter(|(_, time)| *time > UNIX_EPOCH).collect()
+}
+
+/// Returns `true` if the directory of the record holds more than the files of project syncs.
+fn has_other_entries(location: &ProjectLocation) -> bool {
+    let is_own = |entry: &Path| entry == location.shared_sources || location.list.starts_with(entry);
+    let entries = fs::read_dir(folder_of(&location.shared_sources));
+    entries.is_ok_and(|entries| entries.flatten().any(|entry| !is_own(&entry.path())))
+}
