@@ -75,6 +75,19 @@ impl<'a> Baseline<'a> {
         is_unchanged.then_some(changed)
     }
 
+    /// Returns the modification time of a product that was built before the last sync, and so from earlier sources.
+    ///
+    /// | Since the sync, the file has | It counts as built before |
+    /// |---|---|
+    /// | Not changed | Yes |
+    /// | Been written, even if it then got an earlier time, as from `tar` | No |
+    /// | Only got another mode or link, so that its time still follows its creation | Yes |
+    pub(super) fn earlier_build_time(&self, metadata: &Metadata) -> Option<SystemTime> {
+        let modified = metadata.modified().ok().filter(|modified| *modified < self.synced)?;
+        let is_time_of_write = metadata.created().is_ok_and(|created| created <= modified);
+        (changed_at(metadata) < self.synced || is_time_of_write).then_some(modified)
+    }
+
     /// Returns the oldest project file that was modified after `time`.
     pub(super) fn oldest_file_after(&self, time: SystemTime) -> Option<&[u8]> {
         let files = self.files_by_time.get_or_init(|| {

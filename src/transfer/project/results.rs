@@ -268,13 +268,13 @@ impl ResultLister<'_> {
 
         let sent_hash = self.baseline.sent_hash(path);
         let unchanged_since = self.baseline.unchanged_since(path, &source, &metadata);
-        let left_at = metadata.modified().ok().filter(|_| sent_hash.is_none() && unchanged_since.is_some());
+        let built_at = self.baseline.earlier_build_time(&metadata).filter(|_| sent_hash.is_none());
         let entry = ProjectFile {
             path: path.as_os_str().as_bytes().to_vec(),
             mode,
             hash: sent_hash.map(Vec::from).unwrap_or_default(),
             unchanged_since: unchanged_since.map(Into::into),
-            older_than: left_at.and_then(|time| self.baseline.oldest_file_after(time)).unwrap_or_default().to_vec(),
+            older_than: built_at.and_then(|time| self.baseline.oldest_file_after(time)).unwrap_or_default().to_vec(),
             rank: 0,
         };
         self.files.push(ResultFile { path: path.to_owned(), source, metadata, entry });
