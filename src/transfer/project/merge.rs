@@ -211,10 +211,10 @@ impl<'a> Merger<'a> {
                 file,
                 &format!("was modified locally during the job and was kept; the job's version is in {copy}"),
             );
-        } else if versions.sent.is_some_and(|sent| sent != hash) {
-            self.times.add_changed(&path, true);
-        } else if versions.local.is_some() && versions.job_touched && self.destination.kind == DestinationKind::Source {
-            self.times.add_changed(&path, false);
+        } else if versions.sent.is_some_and(|sent| sent != hash)
+            || (versions.local.is_some() && self.destination.kind == DestinationKind::Source)
+        {
+            self.times.add_changed(&path);
         }
         self.written.push(as_path(&path).to_owned());
         self.history.files.insert(path, FileHashEntry { hash, stamp: None });

@@ -2,11 +2,12 @@
 //!
 //! | The fetched file | Its time |
 //! |---|---|
-//! | Was left by an earlier job, and is older than some project files on the worker | Just before those files |
+//! | Was built before the upload, and is older than some project files on the worker | Just before those files |
 //! | Any other | That of the upload, between the job's sources and later edits |
 //!
 //! A file whose contents the fetch changes must also be newer than what was built locally in the meantime. Such a fetch
-//! gets the current time instead of that of the upload, unless that would hide an edit.
+//! gets the current time instead of that of the upload, unless that would hide an edit. A warning names
+//! each changed file that keeps an earlier time.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,9 +31,8 @@ pub(super) struct ResultTimes<'a> {
     destination: &'a Destination,
     /// The ranks of the files that have got the time of the upload.
     ranks: BTreeMap<PathBuf, u32>,
-    /// The local files whose contents the fetch has changed, and the project files among them.
+    /// The local files whose contents the fetch has changed.
     changed: BTreeSet<PathBuf>,
-    changed_sources: BTreeSet<PathBuf>,
     /// The project's present files, and the time of the oldest. Most fetches need neither.
     project: OnceCell<Vec<PathBuf>>,
     oldest_project_time: OnceCell<Option<SystemTime>>,
@@ -45,7 +45,6 @@ impl<'a> ResultTimes<'a> {
             destination,
             ranks: BTreeMap::new(),
             changed: BTreeSet::new(),
-            changed_sources: BTreeSet::new(),
             project: OnceCell::new(),
             oldest_project_time: OnceCell::new(),
         }
@@ -65,27 +64,30 @@ impl<'a> ResultTimes<'a> {
         set_time(place, time.min(sent_at) - RANK_RANGE, file.rank);
     }
 
-    /// Records that the fetch has changed the contents of a local file, which `was_sent` as part of the project or not.
-    pub(super) fn add_changed(&mut self, path: &[u8], was_sent: bool) {
+    /// Records that the fetch has changed the contents of a local file.
+    pub(super) fn add_changed(&mut self, path: &[u8]) {
         self.changed.insert(as_path(path).to_owned());
-        self.changed_sources.extend(was_sent.then(|| as_path(path).to_owned()));
     }
 
-    /// Moves the fetched files to the present if one has changed. If that would hide an edit, warns about the project
-    /// files among them instead. Other files are usually final products, which nothing is built from.
+    /// Moves the fetched files to the present if one has changed. Warns about the changed files that
+    /// cannot be moved, because that would hide an edit.
     pub(super) fn finish(&self, report: &mut Report) {
         let Some(sent_at) = self.destination.sent_at else { return };
         // Use the file system's clock, which lags behind the system's, so that the next edit is not older.
         let written_at = |path: &PathBuf| fs::metadata(self.top.join(path)).ok().map(|found| changed_at(&found));
         let Some(now) = self.changed.iter().filter_map(written_at).max() else { return };
 
-        if self.has_edits_since(sent_at) {
-            let message = "is dated before your later edits; touch it if you have built anything from its old contents";
-            return report.warn_about_each(&self.changed_sources, message);
+        let mut backdated = self.changed.clone();
+        backdated.retain(|path| !self.top.join(path).is_symlink());
+        if !self.has_edits_since(sent_at) {
+            for (path, rank) in &self.ranks {
+                set_time(&self.top.join(path), sent_at.max(now - RANK_RANGE), *rank);
+                backdated.remove(path);
+            }
         }
-        for (path, rank) in &self.ranks {
-            set_time(&self.top.join(path), sent_at.max(now - RANK_RANGE), *rank);
-        }
+
+        let message = "is dated before your later edits; touch it if you have built anything from its old contents";
+        report.warn_about_each(&backdated, message);
     }
 
     /// Returns `true` if a project file other than the fetched ones was created or modified after `time`.
