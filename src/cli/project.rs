@@ -366,12 +366,15 @@ pub(crate) fn resolve_fetch_path(directory: &str, fetch_path: &Path) -> Result<P
     Ok(path)
 }
 
-/// Lists the files that would be sent from the directory `top` now. The list is empty if no project was ever sent from
-/// there, or if it cannot be read.
-pub(crate) fn list_sent_project(top: &Path) -> Vec<Vec<u8>> {
-    let was_sent = index_file(top).is_some_and(|index| index.exists());
-    let listed = was_sent.then(|| Project::find(top)?.list_paths()).and_then(Result::ok);
+/// Lists the files that would be sent from the directory `top` now. The list is empty if it cannot be read.
+pub(crate) fn list_project(top: &Path) -> Vec<Vec<u8>> {
+    let listed = Project::find(top).and_then(|project| project.list_paths());
     listed.map(|(files, ..)| files.paths).unwrap_or_default()
+}
+
+/// Returns `true` if the cache of hashes shows that a project has been sent from the directory `top`.
+pub(crate) fn was_sent(top: &Path) -> bool {
+    index_file(top).is_some_and(|index| index.exists())
 }
 
 /// Returns a hash that uniquely identifies a directory of this user on this machine.

@@ -280,6 +280,41 @@ def add_a_source_before_a_fetch(first: Checkout, _clone: Checkout) -> None:
     assert "added" in first.read("all.txt"), "the fetched file hides a new source"
 
 
+def build_into_the_shared_cache(first: Checkout, clone: Checkout) -> None:
+    makefile = "test: $(HOME)/.cache/app\n\t@cat $<\n$(HOME)/.cache/app: a.c\n\t@cp $< $@"
+    for checkout in (first, clone):
+        checkout.write("Makefile", makefile)
+        checkout.write("a.c", checkout.top.name)
+
+    for checkout in (first, clone, first, clone):
+        built = checkout.run(*remuda_run(1), "make")
+        assert built.stdout == checkout.read("a.c"), "another checkout's build was used"
+    assert checkout.run(*remuda_run(1), "sh", "-c", "make -q ~/.cache/app").returncode == 0, "a second run rebuilds"
+
+
+def fetch_a_product_of_an_earlier_command(first: Checkout, _clone: Checkout) -> None:
+    first.run("remuda", "acquire", "--wait=1m").check_returncode()
+    try:
+        for number, command in enumerate(["false", "true", "chmod -R u+w .; false"]):
+            first.run("remuda", "exec", ".", "--fetch=app", "--", *first.make_command("app")).check_returncode()
+            first.write("a.c", f"edit {number}")
+            first.run("remuda", "exec", ".", "--fetch=app", "--fetch=*.o", "--", "sh", "-c", command)
+            check_local_build(first)
+    finally:
+        first.run("remuda", "return").check_returncode()
+
+
+def delete_the_local_cache_before_a_fetch(first: Checkout, _clone: Checkout) -> None:
+    first.environment = first.environment | {"XDG_CACHE_HOME": str(first.top.with_name("cache"))}
+    first.make()
+    first.write("a.c", "sent")
+    job = Job(first)
+    job.start(".")
+    first.write("a.c", "later")
+    shutil.rmtree(first.environment["XDG_CACHE_HOME"])
+    job.fetch()
+
+
 Scenario = Callable[[Checkout, Checkout], None]
 SCENARIOS: list[Scenario] = [
     fetch_after_a_stashed_experiment,
@@ -294,6 +329,9 @@ SCENARIOS: list[Scenario] = [
     build_locally_while_a_file_is_generated,
     edit_before_fetching_an_outdated_leftover,
     add_a_source_before_a_fetch,
+    build_into_the_shared_cache,
+    fetch_a_product_of_an_earlier_command,
+    delete_the_local_cache_before_a_fetch,
 ]
 
 

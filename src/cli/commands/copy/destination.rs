@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::commands::remote::JOB_KEY_LABEL;
 use crate::error::Failure;
 use crate::output::streams::print_note;
-use crate::project::{Project, fetch_history_file, list_sent_project, unique_directory_name};
+use crate::project::{Project, fetch_history_file, list_project, unique_directory_name, was_sent};
 use crate::state::{atomic_file, lease_file};
 
 /// How long the local files that a fetch has replaced are kept. Most are build products, which can be large.
@@ -118,6 +118,7 @@ impl ResultDirectory {
         let is_unsafe = |character: char| !character.is_alphanumeric() && !"-_.".contains(character);
         let job = key.job.as_str().replace(is_unsafe, "-");
 
+        let is_project = self.kind == DestinationKind::Source || was_sent(&self.path);
         let wanted = Wanted { top: self.path.clone(), paths, since: self.since, suffix: format!(".{job}") };
         let destination = Destination {
             kind: self.kind,
@@ -125,7 +126,7 @@ impl ResultDirectory {
             backups: backup_directory(&self.path),
             has_failed,
             sent_at: Some(self.sent_at),
-            list_project: Some(list_sent_project),
+            list_project: is_project.then_some(list_project),
         };
         (wanted, destination)
     }
