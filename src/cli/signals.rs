@@ -111,6 +111,11 @@ impl TerminationSignals {
         self.first.map_or(SIGINT, |(signal, _)| signal)
     }
 
+    /// Returns `true` if the first signal received was SIGINT, as from Ctrl-C.
+    pub(crate) fn was_interrupted(&self) -> bool {
+        matches!(self.first, Some((SIGINT, _)))
+    }
+
     /// Waits for the response to a cleanup request before exiting, but only for a few seconds or until another signal
     /// arrives.
     pub(crate) async fn wait_for_final_request(&mut self, request: impl Future) {

@@ -271,6 +271,11 @@ impl JobFiles {
         if self.results.is_empty() {
             return Ok(());
         }
+        // A command that reports success has handled the interrupt and finished its work.
+        if signals.was_interrupted() && shell_status(exit) != 0 {
+            print_note("remuda: nothing was fetched, because the interrupted command may have left partial files");
+            return Ok(());
+        }
 
         let mut directory = ResultDirectory::of_command(self.project(), self.began);
         if self.project.is_none() {

@@ -162,3 +162,19 @@ quiet remuda run . -d --fetch source -- sh -c 'echo newer > source'; echo edit >
 #> warning: source: is dated before your later edits; touch it if you have built anything from its old contents
 #> source
 #> README, source
+
+## every changed file that keeps an earlier time is named
+echo generated > .gitignore; echo old > generated
+quiet remuda run . -d --fetch generated -- sh -c 'echo new > generated'; sleep 0.1; touch log; remuda fetch 2>&1 | grep dated
+#> generated: is dated before your later edits; {}
+remuda run . -- sh -c 'echo newer > generated'; echo edit >> README; remuda run . --fetch generated -- true 2>&1 | grep dated
+#> generated: is dated before your later edits; {}
+
+## Ctrl-C does not replace a result with a partial one
+echo result > .gitignore; echo whole > result; set -m
+remuda run -n . --fetch result -- sh -c 'echo half > result; echo up; exec sleep 600' &> ~/out &
+when 'grep up ~/out'; kill -INT $!; set +m; wait $!; echo $?; cat ~/out result
+#> 130
+#> up
+#> remuda: nothing was fetched, because the interrupted command may have left partial files
+#> whole
