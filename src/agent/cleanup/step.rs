@@ -270,14 +270,8 @@ impl BlockingStep {
             }
             Kind::Files => {
                 failpoint::hit("agent.clean.before_files");
-                let claim = marker::save_declaration_before_removal(roots, run);
                 caches::store_and_trim_caches(roots, run, self.cache_bytes, tally);
-                commands::archive_jobs(roots, run);
-                files::remove_lease_directories(roots, run, &self.control, self.wait, tally)?;
-                if let Some(claim) = claim {
-                    // Saving the claim failed earlier. If the disk was full, there may be space now.
-                    claim.save(roots);
-                }
+                self.remove_leases(tally)?;
                 failpoint::hit("agent.clean.after_files");
             }
             Kind::Temp => {
@@ -332,11 +326,24 @@ impl BlockingStep {
             Kind::Reset => {
                 // Remove only the agent's own directories. The reset is responsible for everything else, and the final
                 // comparison verifies it.
-                commands::archive_jobs(roots, run);
-                files::remove_lease_directories(roots, run, &self.control, self.wait, tally)?;
+                self.remove_leases(tally)?;
                 files::remove_temporary_files(roots, run, &[], &Stacks::new(), &self.control, self.wait, tally)?;
             }
             Kind::Hook | Kind::Root | Kind::RootV2 | Kind::Unspecified => unreachable!("not blocking steps"),
+        }
+        Ok(())
+    }
+
+    /// Deletes the directories of the ended leases, after saving their output and the last job's declaration.
+    fn remove_leases(&self, tally: &mut StepTally) -> Result<(), StepError> {
+        let roots = &self.target.roots;
+        let unsaved = marker::save_declaration_before_removal(roots, self.target.run);
+        commands::archive_jobs(roots, self.target.run);
+        files::remove_lease_directories(roots, self.target.run, &self.control, self.wait, tally)?;
+
+        // If the disk was full, there may be space now.
+        if let Some(declaration) = unsaved {
+            declaration.save(roots);
         }
         Ok(())
     }

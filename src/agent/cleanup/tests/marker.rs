@@ -45,6 +45,16 @@ async fn declaration_is_reported_by_a_stop_only_plan() {
 }
 
 #[tokio::test]
+async fn declaration_is_reported_by_a_plan_with_a_reset() {
+    let bench = TestHost::without(&["cgroup"]);
+    let mut plan = plan(&STOP_STEPS);
+    plan.steps.push(Step { kind: Kind::Reset.into(), ..hook("reset", "true", Duration::from_secs(60)) });
+
+    job(&bench, 1, "echo broken > $REMUDA_OUTCOME").await;
+    assert_eq!(clean(&bench, 2, &plan).await.declared(), Declaration::Broken);
+}
+
+#[tokio::test]
 async fn declaration_persists_until_a_later_job_or_a_resume() {
     let bench = TestHost::without(&["cgroup"]);
     // Clean twice, as if the agent had crashed before it reported the first run.
