@@ -31,6 +31,8 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
 
     if is_first_command {
         lease.roots().share().check_devices()?;
+        // A directory that the job finds must be in the baseline, or its changes to the mode would become permanent.
+        supervisor::chown_extra_directories(lease.roots(), &directories, None)?;
         baseline::update_baseline_before_job(lease.roots(), &directories)?;
         links::record_real_paths(lease.roots(), &job.folders, &directories)?;
     }
