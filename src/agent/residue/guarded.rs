@@ -59,7 +59,7 @@ fn summarize_file(path: &Path, size: u64) -> io::Result<String> {
     }
 
     let mut hasher = blake3::Hasher::new();
-    let size = if path == Path::new("/etc/passwd") || path == Path::new("/etc/group") {
+    let size = if user_names::is_user_database(path) {
         io::copy(&mut without_job_entries(&mut file)?.as_slice(), &mut hasher)?
     } else {
         io::copy(&mut file, &mut hasher)?;
@@ -97,6 +97,8 @@ fn summarize_directory(directory: &Path) -> io::Result<String> {
             }
             if status.is_dir() {
                 pending.push(entry.path());
+            } else if status.is_file() && user_names::is_user_database(&entry.path()) {
+                bytes = bytes.saturating_add(without_job_entries(&mut File::open(entry.path())?)?.len() as u64);
             } else {
                 bytes = bytes.saturating_add(status.size());
             }

@@ -65,6 +65,11 @@ pub(crate) fn add_user_to_host(uid: u32, home: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns `true` if `path` is one of the files to which an agent adds the users of its jobs.
+pub(crate) fn is_user_database(path: &Path) -> bool {
+    USER_DATABASES.iter().any(|(database, _)| path == Path::new(database))
+}
+
 /// Returns `true` if this line of /etc/passwd or /etc/group names the user of a job.
 pub(crate) fn is_job_entry(line: &str) -> bool {
     let mut fields = line.split(':');
