@@ -55,7 +55,7 @@ pub(crate) async fn require_feature_level(client: &Client, feature: &str, needed
 
 pub(crate) async fn run_cluster_command(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
     match command {
-        ClusterCommand::Init(args) => init::init_cluster(context.output, &args),
+        ClusterCommand::Init(args) => init::init_cluster(context.output, &args).await,
         ClusterCommand::Add(args) => members::add_replicas(context, args).await,
         ClusterCommand::Remove(args) => members::remove_replica(context, args).await,
         ClusterCommand::Status(args) => {

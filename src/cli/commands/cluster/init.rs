@@ -11,6 +11,7 @@
 //!   could form, whose replicas the first one's clients would trust.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use remuda_client::Login;
 use remuda_daemon::atomic_file::{Durability, folder_of};
@@ -34,8 +35,10 @@ use crate::state::atomic_file;
 const MAX_REPLICAS: usize = 7;
 /// The number of consecutive ports that a replica uses: client, peer and admin.
 const PORTS_PER_REPLICA: u16 = 3;
+/// How long to try to reach the cluster when deciding which addresses its saved login needs.
+const LOGIN_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) fn init_cluster(format: Format, args: &ClusterInitArgs) -> Result<(), Failure> {
+pub(super) async fn init_cluster(format: Format, args: &ClusterInitArgs) -> Result<(), Failure> {
     let login_path = Login::path(&args.name).map_err(|error| Failure::usage(error.message()))?;
     let ca_directory = folder_of(folder_of(&login_path)).join("ca").join(&args.name);
     check_replicas(&args.replicas)?;
@@ -72,8 +75,8 @@ pub(super) fn init_cluster(format: Format, args: &ClusterInitArgs) -> Result<(),
     for (path, text) in &bundles {
         atomic_file::write(path, text, 0o600, Durability::Content)?;
     }
-    if is_changed {
-        update_login_endpoints(&args.name, &login_path, &record)?;
+    if is_changed || !record.former_replicas.is_empty() {
+        update_login_endpoints(&args.name, &login_path, &record).await?;
     }
 
     let files: Vec<String> = bundles.iter().map(|(path, _)| path.display().to_string()).collect();
@@ -186,18 +189,36 @@ fn prepare_bundle(
     Ok((path, format!("{}\n", Credentials::Bundle(bundle).encode())))
 }
 
-/// Adds the new replicas to the cluster's saved login, unless it uses other addresses, such as a load balancer's. The
-/// former ones stay, because the cluster has not changed yet.
-fn update_login_endpoints(name: &str, path: &Path, record: &ClusterRecord) -> Result<(), Failure> {
+/// Points the cluster's saved login at the wanted replicas, unless it uses other addresses, such as a load balancer's.
+///
+/// The former addresses stay only if the cluster responds there and at none of the wanted ones, as before all replicas
+/// move. Otherwise they could later lead to an abandoned or empty cluster that has the same CA.
+async fn update_login_endpoints(name: &str, path: &Path, record: &ClusterRecord) -> Result<(), Failure> {
     let known: Vec<String> = record.replicas.iter().chain(&record.former_replicas).map(ToString::to_string).collect();
     let lists_replicas = |login: &Login| login.endpoints().iter().all(|endpoint| known.contains(endpoint));
     let Some(login) = Login::load(name).ok().filter(lists_replicas) else { return Ok(()) };
 
+    let login_at = |endpoints: &[String]| {
+        Login::new(endpoints.to_vec(), login.ca().to_owned(), login.token().clone()).with_proxy(login.proxy())
+    };
+    let responds_at =
+        async |endpoints: &[String]| invite::verify(&login_at(endpoints), LOGIN_CHECK_TIMEOUT).await.is_ok();
     let mut endpoints: Vec<String> = record.replicas.iter().map(ToString::to_string).collect();
     let former: Vec<String> = login.endpoints().iter().filter(|old| !endpoints.contains(old)).cloned().collect();
-    endpoints.extend(former);
-    save_login(path, &Login::new(endpoints, login.ca().to_owned(), login.token().clone()).with_proxy(login.proxy()))?;
-    print_note(format_args!("your saved login {name} now includes these replicas"));
+    let keeps_former = !former.is_empty() && !responds_at(&endpoints).await && responds_at(&former).await;
+    if keeps_former {
+        endpoints.extend(former);
+    }
+
+    if endpoints != login.endpoints() {
+        save_login(path, &login_at(&endpoints))?;
+        print_note(format_args!("your saved login {name} now uses these replicas"));
+    }
+    if keeps_former {
+        print_note(format_args!(
+            "the login also keeps the former ones: repeat `remuda cluster init {name}` after the move"
+        ));
+    }
     Ok(())
 }
 

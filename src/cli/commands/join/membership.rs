@@ -71,6 +71,8 @@ pub(super) struct Findings {
     /// Whether this machine's replica is running.
     pub(super) is_running: bool,
     pub(super) has_leader: bool,
+    /// Whether a member responds at another of the addresses that the bundle asks for.
+    pub(super) has_other_wanted_member: bool,
     /// The bundle's former replicas that the cluster still has as members.
     pub(super) former_members: Vec<ReplicaAddress>,
 }
@@ -262,7 +264,13 @@ impl Membership {
         let members = member.map_or(&[][..], |member| &member.members);
         let mut former_members = bundle.former_replicas.clone();
         former_members.retain(|former| members.iter().any(|member| member.peer_endpoint == former.peer_endpoint()));
-        Ok(Findings { has_data, is_running: own.is_some(), has_leader: leader.is_some(), former_members })
+        let has_other_wanted_member = members.iter().map(|member| &member.peer_endpoint).any(|peer| {
+            let responds = responses.get(peer).is_some_and(|response| !response.empty);
+            responds && *peer != self.replicas.own && self.replicas.wanted.contains(peer)
+        });
+
+        let is_running = own.is_some();
+        Ok(Findings { has_data, is_running, has_leader: leader.is_some(), has_other_wanted_member, former_members })
     }
 
     /// Returns a message if a responding member's certificate is newer than `bundle`, or their ages cannot be compared.

@@ -82,8 +82,12 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     }
     let membership = changes_members.then_some(replicas);
 
-    // An empty replica can only find the cluster through its settings, and the former replicas may be the only members.
-    let former_members = if findings.has_data { &[][..] } else { &findings.former_members };
+    // An empty replica can only find the cluster through its settings. They list the former replicas only if it has no
+    // other way, because those machines may later serve another cluster. Settings that already list them are left
+    // alone, because a change would need a restart.
+    let lists_others = current.is_some() && !lists_same_replicas(bundle, current);
+    let needs_former = !findings.has_data && (lists_others || !findings.has_other_wanted_member);
+    let former_members = if needs_former { &findings.former_members[..] } else { &[] };
     let listed = listed_replicas(bundle, current, &data_dir);
     let mut cluster =
         ClusterSettings::new(bundle, listed, former_members, current.is_none_or(|current| current.bootstrap));

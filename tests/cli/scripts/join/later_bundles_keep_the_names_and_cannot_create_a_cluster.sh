@@ -26,10 +26,10 @@ quiet init; quiet remuda join $bundle --dir before; log_in colleague
 quiet init; quiet remuda join $bundle --dir after; grep bootstrap {before,after}/server.toml
 #> after/server.toml:bootstrap = false
 
-## a change needs confirmation, and adds to the login
+## a change needs confirmation, and the login drops an address at which the cluster is down
 second=127.0.0.1:$((FIRST_PORT + 40)); log_in prod; refused 2 init $second
 #> error: the cluster prod was created with other replicas{} add --change{}
-quiet init $second --change; jq -r '.endpoints[]' config/remuda/clusters/prod.json | diff - <(printf '%s\n' $second $first)
+quiet init $second --change; jq -r '.endpoints[]' config/remuda/clusters/prod.json | diff - <(echo $second)
 cut -d . -f 1 ${second/:/-}.bundle
 #> remuda_bundle_v2
 

@@ -26,7 +26,8 @@ start_three() {
 
 ## a founder that stays down after a power cut is replaced while a later replica leads
 start_three
-change_to 1 2 3; install 3; complete 1 2 3; has_members 1 2 3
+change_to 1 2 3; install 3; grep -F "$(address 0)" r3/server.toml config/remuda/clusters/prod.json
+complete 1 2 3; has_members 1 2 3
 for number in 1 2 3; do crash_replica $number; done
 start_replica 2; start_replica 3; lead 3
 change_to 2 3 4; install 4; complete 2 3 4; has_members 2 3 4
@@ -39,6 +40,7 @@ start_three
 change_to 3 4 5; quiet remuda pool list
 install 3 4 5; complete 3 4 5; has_members 3 4 5
 when 'remuda pool create after --if-missing'
+init; jq -r '.endpoints[]' config/remuda/clusters/prod.json | diff - <(for number in 3 4 5; do address $number; done)
 #> [exit 0]
 
 ## a founder that moves with its data keeps its id
