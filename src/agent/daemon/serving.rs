@@ -41,19 +41,19 @@ pub(super) async fn accept_connections(
     let mut sources: Vec<Connections> = Vec::new();
     let mut address = OUTBOUND_ONLY_ADDRESS.to_owned();
 
-    if config.uses_callbacks() {
-        let callbacks = context.link.enable_callbacks(&context.agent, acceptor.clone());
-        sources.push(ReceiverStream::new(callbacks).map(Ok).boxed());
-    }
-
     if let Some(listen) = config.listen_address() {
         let listener = TcpListener::bind(listen).await;
         let listener = listener.with_context(|| format!("cannot listen on {listen} (setting `listen`)"))?;
         if !(config.uses_callbacks() && config.is_behind_local_proxy()) {
             address = config.execution_address(listener.local_addr()?);
         }
-        let accepted = remuda_transport::incoming(listener, acceptor);
+        let accepted = remuda_transport::incoming(listener, acceptor.clone());
         sources.push(accepted.map_ok(|connection| Box::new(connection) as Box<dyn ByteStream>).boxed());
+    }
+
+    if config.uses_callbacks() {
+        let callbacks = context.link.enable_callbacks(&context.agent, acceptor, address != OUTBOUND_ONLY_ADDRESS);
+        sources.push(ReceiverStream::new(callbacks).map(Ok).boxed());
     }
 
     Ok((stream::select_all(sources).chain(stream::pending()).boxed(), ExecutionEndpoint { address, certificate }))

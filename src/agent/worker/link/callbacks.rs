@@ -28,6 +28,8 @@ use super::route_check::RouteCheck;
 const CALL_TIMEOUT: Duration = Duration::from_millis(7_500);
 /// The number of connections on which a ticket is presented. A load balancer may choose a faulty replica repeatedly.
 const MAX_ATTEMPTS: u32 = 10;
+/// The number of tickets in a request that only checks the route.
+const TICKETS_OF_CHECK: usize = 1;
 /// How long a request is remembered, so that its repetitions are ignored.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(10);
 
@@ -54,10 +56,16 @@ impl HasHeader for OpenCall {
 
 impl Link {
     /// Makes the agent with the id `agent` call back on request. Returns the connections after their TLS handshakes.
-    pub(crate) fn enable_callbacks(&self, agent: &str, acceptor: Acceptor) -> mpsc::Receiver<Box<dyn ByteStream>> {
+    /// `has_port` says whether clients may also connect to the agent directly.
+    pub(crate) fn enable_callbacks(
+        &self,
+        agent: &str,
+        acceptor: Acceptor,
+        has_port: bool,
+    ) -> mpsc::Receiver<Box<dyn ByteStream>> {
         let (connections, receiver) = mpsc::channel(1);
         let client = self.client.clone();
-        let route = RouteCheck::default();
+        let route = RouteCheck::new(has_port);
         let callbacks =
             Callbacks { client, agent: agent.to_owned(), route, acceptor, connections, seen: Mutex::default() };
         self.callbacks.get_or_init(|| Arc::new(callbacks));
@@ -88,7 +96,7 @@ impl Callbacks {
             Ok(links) => drop(join_all(links.into_iter().map(|link| self.serve(link))).await),
             Err(error) => {
                 tracing::warn!(replica = request.replica_id, %error, "cannot call a replica back");
-                self.route.record_failed_callback(&error);
+                self.route.record_failed_callback(&error, request.tickets.len() > TICKETS_OF_CHECK);
             }
         }
     }

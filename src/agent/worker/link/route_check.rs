@@ -7,6 +7,7 @@
 //! # Invariants
 //!
 //! * Only [`FAILURES_OF_BROKEN_ROUTE`] failed checks in a row count as a broken route.
+//! * Clients may reach a host with a port directly, so its workers leave service only if a job's callback has failed too.
 //! * A check to which the cluster does not respond says nothing about the route.
 
 use std::collections::BTreeSet;
@@ -36,6 +37,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(12);
 /// The state of this agent's checks of its route for callbacks.
 #[derive(Debug, Default)]
 pub(super) struct RouteCheck {
+    /// Whether clients have an address at which they can try to reach this agent directly.
+    has_port: bool,
     state: Mutex<RouteState>,
     /// Notified when a callback fails, so that the next check does not wait for its turn.
     suspected: Notify,
@@ -47,6 +50,8 @@ struct RouteState {
     failures: u32,
     /// The error of the latest callback, if it failed since the last check.
     callback_error: Option<String>,
+    /// Whether a job's callback has failed since the last check that passed.
+    has_failed_for_job: bool,
     /// The reason why the route is broken, or `None` if it is not.
     problem: Option<String>,
     /// The workers whose latest receipts report the problem.
@@ -54,7 +59,7 @@ struct RouteState {
 }
 
 impl RouteState {
-    fn record_check(&mut self, result: Result<(), Error>) {
+    fn record_check(&mut self, result: Result<(), Error>, has_port: bool) {
         match (result, self.callback_error.take()) {
             (Ok(()), _) => {
                 if self.problem.is_some() {
@@ -65,7 +70,9 @@ impl RouteState {
             // The replica was waiting for the callback, and this agent has seen it fail.
             (Err(error), Some(cause)) if error.is(reasons::HOST_UNREACHABLE.name) => {
                 self.failures += 1;
-                if self.failures >= FAILURES_OF_BROKEN_ROUTE && self.problem.replace(cause.clone()).is_none() {
+                let is_broken = self.failures >= FAILURES_OF_BROKEN_ROUTE;
+                let jobs_need_it = !has_port || self.has_failed_for_job;
+                if is_broken && jobs_need_it && self.problem.replace(cause.clone()).is_none() {
                     tracing::error!(cause, "callbacks keep failing: this host's workers leave service");
                 }
             }
@@ -78,9 +85,15 @@ impl RouteState {
 }
 
 impl RouteCheck {
-    /// Records that a callback has failed.
-    pub(super) fn record_failed_callback(&self, error: &Error) {
-        self.state.lock().callback_error = Some(error.message().to_owned());
+    pub(super) fn new(has_port: bool) -> Self {
+        Self { has_port, ..Self::default() }
+    }
+
+    /// Records that a callback has failed, which was either for a job's client or for a check.
+    pub(super) fn record_failed_callback(&self, error: &Error, is_for_job: bool) {
+        let mut state = self.state.lock();
+        state.callback_error = Some(error.message().to_owned());
+        state.has_failed_for_job |= is_for_job;
         self.suspected.notify_one();
     }
 }
@@ -108,7 +121,7 @@ impl Link {
             let request = CheckAgentRouteRequest { agent_id: callbacks.agent.clone() };
             let options = CallOptions { attempts: 3, ..CallOptions::once(CHECK_TIMEOUT) };
             let result = self.client.request_with(options, request).await;
-            route.state.lock().record_check(result.map(drop));
+            route.state.lock().record_check(result.map(drop), route.has_port);
         }
     }
 
@@ -136,25 +149,39 @@ impl Link {
 mod tests {
     use super::*;
 
-    /// Each letter is one check: `p` passed, `f` failed, `o` met an outage of the cluster, and `u` failed although the
-    /// agent was never asked to call back.
+    /// Each letter is one check: `p` passed, `f` failed, `j` failed after a job's callback had, `o` met an outage of the
+    /// cluster, and `u` failed although the agent was never asked to call back.
+    fn is_broken_after(checks: &str, has_port: bool) -> bool {
+        let error = |reason| Error::local(reason, tonic::Code::Unavailable, remuda_client::Outcome::Absent, "");
+        let route = RouteCheck::new(has_port);
+        for check in checks.chars() {
+            if "fjo".contains(check) {
+                route.record_failed_callback(&error(reasons::HOST_UNREACHABLE.name), check == 'j');
+            }
+            let result = match check {
+                'p' => Ok(()),
+                'o' => Err(error(reasons::NO_LEADER.name)),
+                _ => Err(error(reasons::HOST_UNREACHABLE.name)),
+            };
+            route.state.lock().record_check(result, has_port);
+        }
+        route.state.into_inner().problem.is_some()
+    }
+
     #[test]
     fn route_is_broken_only_after_three_failures_in_a_row() {
-        let error = |reason| Error::local(reason, tonic::Code::Unavailable, remuda_client::Outcome::Absent, "");
         let cases = [("f", false), ("ff", false), ("fff", true), ("ffpf", false), ("ffof", false)];
         let outages = [("oooo", false), ("uuuu", false), ("fffo", true), ("fffop", false)];
 
         for (checks, is_broken) in cases.into_iter().chain(outages) {
-            let mut state = RouteState::default();
-            for check in checks.chars() {
-                state.callback_error = "fo".contains(check).then(|| "407".to_owned());
-                state.record_check(match check {
-                    'p' => Ok(()),
-                    'o' => Err(error(reasons::NO_LEADER.name)),
-                    _ => Err(error(reasons::HOST_UNREACHABLE.name)),
-                });
-            }
-            assert_eq!(state.problem.is_some(), is_broken, "{checks}");
+            assert_eq!(is_broken_after(checks, false), is_broken, "{checks}");
+        }
+    }
+
+    #[test]
+    fn host_with_a_port_stays_in_service_until_a_job_needs_a_callback() {
+        for (checks, is_broken) in [("fffff", false), ("jf", false), ("jff", true), ("fffj", true), ("jpfff", false)] {
+            assert_eq!(is_broken_after(checks, true), is_broken, "{checks}");
         }
     }
 }
