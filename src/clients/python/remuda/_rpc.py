@@ -126,7 +126,7 @@ async def connect(link: Link, timeout: float) -> None:
     if link.channel.get_state(try_to_connect=True) is ChannelConnectivity.READY:
         return
     with suppress(asyncio.TimeoutError):
-        if await wait_for(_wait_until_connected(link.channel), timeout):
+        if await wait_for(wait_until_connected(link.channel), timeout):
             return
     if link.channel.get_state() is ChannelConnectivity.SHUTDOWN:
         raise closed_error("absent")
@@ -140,7 +140,8 @@ async def connect(link: Link, timeout: float) -> None:
     raise error(reason, f"{link.name}: {message}", grpc.StatusCode.UNAVAILABLE)
 
 
-async def _wait_until_connected(channel: grpc.aio.Channel) -> bool:
+async def wait_until_connected(channel: grpc.aio.Channel) -> bool:
+    """Start to connect, and return whether that has succeeded."""
     while (state := channel.get_state(try_to_connect=True)) is not ChannelConnectivity.READY:
         if state in (ChannelConnectivity.TRANSIENT_FAILURE, ChannelConnectivity.SHUTDOWN):
             return False

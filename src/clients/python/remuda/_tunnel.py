@@ -10,9 +10,10 @@ import grpc
 
 from remuda import _fork, _rpc
 from remuda._cluster import Cluster
-from remuda._connections import Link
+from remuda._connections import Channels, Link
 from remuda._release import RELEASE_HEADER
 from remuda._timeouts import wait_for
+from remuda._tls import DIAGNOSIS_TIMEOUT
 from remuda.agent.v1.execution_pb2 import LeaseProof
 from remuda.errors import DEADLINE_PASSED, UNREACHABLE, Error, Unavailable, from_rpc
 from remuda.v1.relay_pb2 import RelayToAgentRequest, RelayToAgentResponse
@@ -20,10 +21,45 @@ from remuda.v1.relay_pb2 import RelayToAgentRequest, RelayToAgentResponse
 # The timeouts in seconds for opening a tunnel, which may need a callback, and for connecting to one replica.
 OPEN_TIMEOUT: Final = 15.0
 ATTEMPT_TIMEOUT: Final = 3.5
+# The seconds after which a connection that has not been established gets a competitor.
+SECOND_CONNECTION_DELAY: Final = 0.5
 # The seconds for which a replica that sends a message every two seconds may be silent.
 SILENCE_TIMEOUT: Final = 10.0
 # The maximum number of bytes in one request.
 MAX_CHUNK_BYTES: Final = 128 << 10
+
+
+async def connect_dedicated(channels: Channels, endpoint: str) -> Link:
+    """Return an established connection of its own to `endpoint`, which the caller must close.
+
+    If the first connection stalls or fails, a second one is opened. A load balancer that chooses in turn sends that one to
+    another replica, whereas a later retry could meet the same hung replica every time.
+    """
+    links = [channels.dedicated(endpoint)]
+    try:
+        if not await _any_is_ready(links, SECOND_CONNECTION_DELAY):
+            links.append(channels.dedicated(endpoint))
+            await _any_is_ready(links, ATTEMPT_TIMEOUT - SECOND_CONNECTION_DELAY)
+        links.sort(key=lambda link: link.channel.get_state() is grpc.ChannelConnectivity.READY)
+        await _rpc.connect(links[-1], DIAGNOSIS_TIMEOUT)
+        return links.pop()
+    finally:
+        for link in links:
+            await link.channel.close()
+
+
+async def _any_is_ready(links: list[Link], timeout: float) -> bool:
+    """Return whether one of the connections is established, after waiting until one is or all have failed."""
+    attempts = [asyncio.create_task(_rpc.wait_until_connected(link.channel)) for link in links]
+    try:
+        with suppress(asyncio.TimeoutError):
+            for finished in asyncio.as_completed(attempts, timeout=timeout):
+                if await finished:
+                    return True
+        return False
+    finally:
+        for task in attempts:
+            task.cancel()
 
 
 class Tunnel:
@@ -71,9 +107,8 @@ class Tunnel:
     @classmethod
     async def _open_at(cls, cluster: Cluster, endpoint: str, proof: LeaseProof) -> "Tunnel":
         await cluster.check(cluster.channels.get(endpoint), ATTEMPT_TIMEOUT)
-        link = cluster.channels.dedicated(endpoint)
+        link = await connect_dedicated(cluster.channels, endpoint)
         try:
-            await _rpc.connect(link, ATTEMPT_TIMEOUT)
             tunnel = cls(link, cluster)
             await tunnel._send_proof(proof, link.name)
         except BaseException:

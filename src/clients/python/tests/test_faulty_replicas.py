@@ -15,7 +15,9 @@ from fake import HEADER, Refusal, Replica, grant
 
 from remuda import Error, connect
 from remuda._cluster import CallOptions, Cluster
+from remuda._connections import Channels
 from remuda._events import Events
+from remuda._tunnel import connect_dedicated
 from remuda.v1.cluster_pb2 import GetTimeRequest, GetTimeResponse
 from remuda.v1.event_pb2 import Event, WatchEventsRequest, WatchEventsResponse
 from remuda.v1.header_pb2 import ResponseHeader
@@ -82,6 +84,23 @@ def test_read_leaves_a_frozen_replica(start):
             return response.endpoint, getattr(asyncio.current_task(), "cancelling", int)()
 
         assert run([frozen, healthy.endpoint], read) == (healthy.endpoint, 0)
+
+
+def test_relayed_connection_gets_past_a_frozen_replica_behind_a_balancer(start):
+    healthy = start()
+
+    class Balancer(Channels):
+        def dedicated(self, _endpoint):
+            return super().dedicated(next(replicas))
+
+    async def open_connection():
+        link = await connect_dedicated(Balancer(), "balancer:7400")
+        await link.channel.close()
+        return link.peer
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        replicas = iter([f"127.0.0.1:{listener.getsockname()[1]}", healthy.endpoint])
+        assert asyncio.run(open_connection()) == healthy.endpoint
 
 
 @pytest.mark.parametrize("probe", [NO_LEADER, STALE], ids=["no leader", "stale"])
