@@ -75,17 +75,10 @@ impl<'a> Baseline<'a> {
         is_unchanged.then_some(changed)
     }
 
-    /// Returns the modification time of a product that was built before the last sync, and so from earlier sources.
-    ///
-    /// | Since the sync, the file has | It counts as built before |
-    /// |---|---|
-    /// | Not changed | Yes |
-    /// | Been written, even if it then got an earlier time, as from `tar` | No |
-    /// | Only got another mode or link, so that its time still follows its creation | Yes |
+    /// Returns the modification time of a product that has not changed since the last sync, and so was built from earlier
+    /// sources.
     pub(super) fn earlier_build_time(&self, metadata: &Metadata) -> Option<SystemTime> {
-        let modified = metadata.modified().ok().filter(|modified| *modified < self.synced)?;
-        let is_time_of_write = metadata.created().is_ok_and(|created| created <= modified);
-        (changed_at(metadata) < self.synced || is_time_of_write).then_some(modified)
+        metadata.modified().ok().filter(|_| changed_at(metadata) < self.synced)
     }
 
     /// Returns the oldest project file that was modified after `time`.
