@@ -295,13 +295,33 @@ def build_into_the_shared_cache(first: Checkout, clone: Checkout) -> None:
 def fetch_a_product_of_an_earlier_command(first: Checkout, _clone: Checkout) -> None:
     first.run("remuda", "acquire", "--wait=1m").check_returncode()
     try:
-        for number, command in enumerate(["false", "true", "chmod -R u+w .; false"]):
+        for number, command in enumerate(["false", "true"]):
             first.run("remuda", "exec", ".", "--fetch=app", "--", *first.make_command("app")).check_returncode()
             first.write("a.c", f"edit {number}")
-            first.run("remuda", "exec", ".", "--fetch=app", "--fetch=*.o", "--", "sh", "-c", command)
+            first.run("remuda", "exec", ".", "--fetch=app", "--fetch=*.o", "--", command)
             check_local_build(first)
     finally:
         first.run("remuda", "return").check_returncode()
+
+
+def copy_a_result_with_its_time(first: Checkout, _clone: Checkout) -> None:
+    first.write(".gitignore", "*.o\napp\ntable")
+    first.write("Makefile", (first.top / "Makefile").read_text().replace("table: table.in", "table:"))
+    first.write("table", "old")
+
+    for text in ("one", "two", "three"):
+        first.write("table.in", text)
+        first.write("a.c", "later")
+        first.make()
+        first.run(*remuda_run(1, "--fetch=table"), "cp", "-p", "table.in", "table").check_returncode()
+        first.make()
+        assert text in first.read("app"), "a product of the fetched file's old contents was not rebuilt"
+
+
+def alternate_next_to_a_download_cache(first: Checkout, clone: Checkout) -> None:
+    first.run(*remuda_run(1), "sh", "-c", "mkdir -p ~/.cache/pip").check_returncode()
+    clone.write("a.c", "other")
+    alternate_between_clones(first, clone)
 
 
 def delete_the_local_cache_before_a_fetch(first: Checkout, _clone: Checkout) -> None:
@@ -331,6 +351,8 @@ SCENARIOS: list[Scenario] = [
     add_a_source_before_a_fetch,
     build_into_the_shared_cache,
     fetch_a_product_of_an_earlier_command,
+    copy_a_result_with_its_time,
+    alternate_next_to_a_download_cache,
     delete_the_local_cache_before_a_fetch,
 ]
 

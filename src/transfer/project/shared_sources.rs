@@ -6,7 +6,6 @@
 
 use std::collections::HashMap;
 use std::fs;
-use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use remuda_daemon::atomic_file::{AtomicFile, Durability, folder_of};
@@ -17,6 +16,11 @@ use super::index::{ContentHash, FileHashEntry};
 
 /// The name of the record in `~/.cache`.
 pub const SHARED_SOURCES_FILE: &str = "remuda.sources";
+
+/// The directories in `~/.cache` whose tools find their entries by name or by hash, so that times do not matter. Any
+/// other may hold build products, which costs a rebuild if it does not.
+const CONTENT_ADDRESSED_CACHES: [&str; 11] =
+    ["bazel", "bazelisk", "ccache", "go-build", "node", "pip", "pnpm", "pypoetry", "sccache", "uv", "yarn"];
 
 /// The last contents of each path, and the earliest modification time that they may have.
 type Record = HashMap<Vec<u8>, (ContentHash, SystemTime)>;
@@ -34,7 +38,7 @@ pub(super) fn record(
     let before: Record = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default();
 
     // If nothing can have been built from other contents, the files keep their times and the checkout stays warm.
-    let changed_at = if !before.is_empty() && has_other_entries(location) { now } else { UNIX_EPOCH };
+    let changed_at = if !before.is_empty() && may_hold_products(location) { now } else { UNIX_EPOCH };
     let sources = files.iter().filter(|(path, _)| !is_in_git_directory(path)).map(|(path, file)| {
         let unchanged = before.get(path).filter(|(hash, _)| *hash == file.hash);
         (path.clone(), (file.hash, unchanged.map_or(changed_at, |(_, time)| now.min(*time))))
@@ -52,9 +56,12 @@ pub(super) fn record(
     after.into_iter().map(|(path, (_, time))| (path, time)).filter(|(_, time)| *time > UNIX_EPOCH).collect()
 }
 
-/// Returns `true` if the directory of the record holds more than the files of project syncs.
-fn has_other_entries(location: &ProjectLocation) -> bool {
-    let is_own = |entry: &Path| entry == location.shared_sources || location.list.starts_with(entry);
+/// Returns `true` if the directory of the record holds more than download caches and the files of project syncs.
+fn may_hold_products(location: &ProjectLocation) -> bool {
+    let is_harmless = |entry: &fs::DirEntry| {
+        let is_own = entry.path() == location.shared_sources || location.list.starts_with(entry.path());
+        is_own || CONTENT_ADDRESSED_CACHES.iter().any(|name| entry.file_name() == *name)
+    };
     let entries = fs::read_dir(folder_of(&location.shared_sources));
-    entries.is_ok_and(|entries| entries.flatten().any(|entry| !is_own(&entry.path())))
+    entries.is_ok_and(|entries| entries.flatten().any(|entry| !is_harmless(&entry)))
 }

@@ -12,7 +12,7 @@ for _ in {1..6}; do run . -- sh -c "$count"; run ../blog -- sh -c "$count"; done
 ## caches stay, and credentials go
 run . -- sh -c 'cd; mkdir -p .cargo/registry .m2/repository .npm .ssh
   touch .cargo/registry/a .cargo/credentials.toml .m2/repository/b .m2/settings.xml .npm/c .npmrc .ssh/id .netrc'
-run . -- sh -c 'cd; touch .cargo/mine .m2/mine && find . -type f ! -path "./.cache/remuda/*" | sort | xargs'
+run . -- sh -c 'cd; touch .cargo/mine .m2/mine && find . -type f ! -path "./.cache/remuda[/.]*" | sort | xargs'
 #> ./.cargo/mine ./.cargo/registry/a ./.m2/mine ./.m2/repository/b ./.npm/c
 
 ## another clone of the repository shares downloads, but not build products

@@ -8,7 +8,7 @@
 prepare='cd; mkdir -p .cargo/bin .cache/browser; touch .cargo/bin/cargo .cache/browser/chrome'
 set_root "root.prepare=['sh', '-c', '$prepare']"; echo built > .gitignore; commit
 job 'touch built; cd; mkdir -p .cargo/registry .cache/pip; touch .cargo/registry/a .cache/pip/b .netrc' .
-job 'ls; touch built; cd; find . -type f ! -path "*/remuda/*" | sort' . --fetch built
+job 'ls; touch built; cd; find . -type f ! -path "*/remuda[/.]*" | sort' . --fetch built
 #> README
 #> built
 #> ./.cache/browser/chrome
