@@ -47,7 +47,9 @@ pub(super) async fn accept_connections(
         if !(config.uses_callbacks() && config.is_behind_local_proxy()) {
             address = config.execution_address(listener.local_addr()?);
         }
+        let link = context.link.clone();
         let accepted = remuda_transport::incoming(listener, acceptor.clone());
+        let accepted = accepted.inspect_ok(move |_| link.record_direct_connection());
         sources.push(accepted.map_ok(|connection| Box::new(connection) as Box<dyn ByteStream>).boxed());
     }
 

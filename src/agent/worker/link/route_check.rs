@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! * Only [`FAILURES_OF_BROKEN_ROUTE`] failed checks in a row count as a broken route.
-//! * Clients may reach a host with a port directly, so its workers leave service only if a job's callback has failed too.
+//! * Clients may reach a host with a port directly, so its workers leave service only if a job's callback has failed too,
+//!   and no client has used the port. A distant client asks for a callback although its direct connection works.
 //! * A check to which the cluster does not respond says nothing about the route.
 
 use std::collections::BTreeSet;
@@ -52,6 +53,8 @@ struct RouteState {
     callback_error: Option<String>,
     /// Whether a job's callback has failed since the last check that passed.
     has_failed_for_job: bool,
+    /// Whether a client has connected to the agent's port since the last check that passed.
+    has_direct_client: bool,
     /// The reason why the route is broken, or `None` if it is not.
     problem: Option<String>,
     /// The workers whose latest receipts report the problem.
@@ -71,7 +74,7 @@ impl RouteState {
             (Err(error), Some(cause)) if error.is(reasons::HOST_UNREACHABLE.name) => {
                 self.failures += 1;
                 let is_broken = self.failures >= FAILURES_OF_BROKEN_ROUTE;
-                let jobs_need_it = !has_port || self.has_failed_for_job;
+                let jobs_need_it = !has_port || (self.has_failed_for_job && !self.has_direct_client);
                 if is_broken && jobs_need_it && self.problem.replace(cause.clone()).is_none() {
                     tracing::error!(cause, "callbacks keep failing: this host's workers leave service");
                 }
@@ -125,6 +128,13 @@ impl Link {
         }
     }
 
+    /// Records that a client has connected to the agent's port.
+    pub(crate) fn record_direct_connection(&self) {
+        if let Some(callbacks) = self.callbacks.get() {
+            callbacks.route.state.lock().has_direct_client = true;
+        }
+    }
+
     /// Adds a failed health check to the receipt of `worker` if the route is broken.
     pub(in crate::worker) fn report_route(&self, worker: &str, receipt: &mut CleaningReceipt) {
         let Some(callbacks) = self.callbacks.get() else { return };
@@ -149,14 +159,16 @@ impl Link {
 mod tests {
     use super::*;
 
-    /// Each letter is one check: `p` passed, `f` failed, `j` failed after a job's callback had, `o` met an outage of the
-    /// cluster, and `u` failed although the agent was never asked to call back.
+    /// Each letter is one check: `p` passed, `f` failed, `j` failed after a job's callback had, `d` did so although
+    /// that job connected directly, `o` met an outage of the cluster, and `u` failed although the agent was never asked
+    /// to call back.
     fn is_broken_after(checks: &str, has_port: bool) -> bool {
         let error = |reason| Error::local(reason, tonic::Code::Unavailable, remuda_client::Outcome::Absent, "");
         let route = RouteCheck::new(has_port);
         for check in checks.chars() {
-            if "fjo".contains(check) {
-                route.record_failed_callback(&error(reasons::HOST_UNREACHABLE.name), check == 'j');
+            route.state.lock().has_direct_client |= check == 'd';
+            if "fjdo".contains(check) {
+                route.record_failed_callback(&error(reasons::HOST_UNREACHABLE.name), "jd".contains(check));
             }
             let result = match check {
                 'p' => Ok(()),
@@ -180,7 +192,10 @@ mod tests {
 
     #[test]
     fn host_with_a_port_stays_in_service_until_a_job_needs_a_callback() {
-        for (checks, is_broken) in [("fffff", false), ("jf", false), ("jff", true), ("fffj", true), ("jpfff", false)] {
+        let relayed = [("fffff", false), ("jf", false), ("jff", true), ("fffj", true), ("jpfff", false)];
+        let direct = [("dfff", false), ("fffd", false), ("djff", false), ("dpjff", true)];
+
+        for (checks, is_broken) in relayed.into_iter().chain(direct) {
             assert_eq!(is_broken_after(checks, true), is_broken, "{checks}");
         }
     }
