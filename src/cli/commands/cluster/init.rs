@@ -205,7 +205,8 @@ async fn update_login_endpoints(name: &str, path: &Path, record: &ClusterRecord)
         async |endpoints: &[String]| invite::verify(&login_at(endpoints), LOGIN_CHECK_TIMEOUT).await.is_ok();
     let mut endpoints: Vec<String> = record.replicas.iter().map(ToString::to_string).collect();
     let former: Vec<String> = login.endpoints().iter().filter(|old| !endpoints.contains(old)).cloned().collect();
-    let keeps_former = !former.is_empty() && !responds_at(&endpoints).await && responds_at(&former).await;
+    let needs_former = !former.is_empty() && !responds_at(&endpoints).await;
+    let keeps_former = needs_former && responds_at(&former).await;
     if keeps_former {
         endpoints.extend(former);
     }
@@ -218,6 +219,10 @@ async fn update_login_endpoints(name: &str, path: &Path, record: &ClusterRecord)
         print_note(format_args!(
             "the login also keeps the former ones: repeat `remuda cluster init {name}` after the move"
         ));
+    } else if needs_former {
+        print_note(
+            "warning: the cluster does not respond, so the login works only once it runs at one of these replicas",
+        );
     }
     Ok(())
 }

@@ -29,7 +29,8 @@ quiet init; quiet remuda join $bundle --dir after; grep bootstrap {before,after}
 ## a change needs confirmation, and the login drops an address at which the cluster is down
 second=127.0.0.1:$((FIRST_PORT + 40)); log_in prod; refused 2 init $second
 #> error: the cluster prod was created with other replicas{} add --change{}
-quiet init $second --change; jq -r '.endpoints[]' config/remuda/clusters/prod.json | diff - <(echo $second)
+exits 0 'the login works only once' init $second --change > /dev/null
+jq -r '.endpoints[]' config/remuda/clusters/prod.json | diff - <(echo $second)
 cut -d . -f 1 ${second/:/-}.bundle
 #> remuda_bundle_v2
 
