@@ -29,17 +29,13 @@ quiet remuda worker drain --pool db --selector os=linux --deadline 1h --reason '
 remuda worker drain --pool db --selector os=linux --deadline 1h 2>&1 | grep warning
 #> warning: db/w was already out of service for another reason: bad GPU
 
-## the manual's reboot script leaves a worker out that was out before
+## the manual's reboot script skips a host only while one of its workers is out of service
 start_agent agent; quiet remuda worker uncordon db/w; when_workers available 1
 remuda worker list -o jsonl | jq -r .labels.host > hosts.txt
 sed -n '/^xargs /,/hosts.txt$/p' "$REPOSITORY/docs/operations/maintenance.md" > reboot-all
 # This stand-in for ssh reports a new boot ID every time.
 mkdir fake; printf '%s\n' '#!/bin/sh' 'date +%s%N' > fake/ssh; chmod +x fake/ssh; PATH=$PWD/fake:$PATH
 quiet sh reboot-all; when_workers available 1
-for action in cordon maintenance; do
-  quiet remuda worker $action db/w; quiet sh reboot-all
-  remuda worker list -o jsonl | jq -r '[.state, .obligations[].kind] | join(" ")'
-  quiet remuda worker uncordon db/w
-done
-#> STATE_READY KIND_CORDON
-#> STATE_MAINTENANCE KIND_MAINTENANCE
+quiet remuda worker cordon db/w; exits 123 skipped sh reboot-all; quiet remuda worker uncordon db/w
+quiet remuda worker maintenance db/w; when_workers maintenance 1; exits 123 skipped sh reboot-all
+#> [exit 0]
