@@ -100,7 +100,7 @@ fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> 
 fn project_location() -> project::ProjectLocation {
     let lease = std::env::var("REMUDA_EPOCH").ok().and_then(|epoch| epoch.parse().ok()).unwrap_or_default();
     let cache = expand_home(OsStr::new("~/.cache"));
-    let shared_sources = cache.join(project::SHARED_SOURCES_FILE);
+    let shared_sources = cache.join("remuda.sources");
     project::ProjectLocation { folder: ".".into(), list: cache.join("remuda/project"), shared_sources, lease }
 }
 

@@ -50,7 +50,6 @@ pub(super) use results::send_results;
 pub use root::reject_if_too_broad;
 pub use rules::Rules;
 pub use send::{Progress, Sent, Source, list_modified, send};
-pub use shared_sources::SHARED_SOURCES_FILE;
 
 /// The maximum number of files in a project. Both sides keep the list in memory, at about 200 bytes per file.
 pub const FILES_MAX: usize = 1_000_000;

@@ -27,7 +27,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use remuda_transfer::project::SHARED_SOURCES_FILE;
 use remuda_wire::v1::Declaration;
 use rustix::fs::{AtFlags, CWD, FileType};
 use tokio::sync::Notify;
@@ -172,7 +171,7 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
         for (path, entries) in groups {
             let mut piece = CacheEvictionUnit { path, bytes: 0, used: 0 };
             entries.iter().try_for_each(|name| add_tree_disk_usage(&mut piece, part.as_fd(), name, 0, control))?;
-            if piece.path == Path::new(SHARED_CACHE_DIRECTORY).join(SHARED_SOURCES_FILE) {
+            if piece.path == Path::new(caches::SHARED_SOURCES_FILE) {
                 // This record is evicted last, because the other directories cannot be trusted without it.
                 piece.used = i64::MAX;
             }

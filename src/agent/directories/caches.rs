@@ -64,6 +64,8 @@ const MAX_CHECKOUTS: usize = 16;
 const INDEX_DIRECTORY: &str = ".cache/remuda";
 /// The name of the index in that directory.
 const INDEX_FILE: &str = "project";
+/// The file in HOME in which project syncs record the sources of all checkouts.
+pub(crate) const SHARED_SOURCES_FILE: &str = ".cache/remuda.sources";
 /// The name under which the index's directory is kept inside a stored working directory.
 const STORED_INDEX_DIRECTORY: &str = ".remuda-index";
 /// The file in a cache that holds its [`CacheRecord`].

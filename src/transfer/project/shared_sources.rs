@@ -14,9 +14,6 @@ use super::ProjectLocation;
 use super::files::is_in_git_directory;
 use super::index::{ContentHash, FileHashEntry};
 
-/// The name of the record in `~/.cache`.
-pub const SHARED_SOURCES_FILE: &str = "remuda.sources";
-
 /// The directories in `~/.cache` whose tools find their entries by name or by hash, so that times do not matter. Any
 /// other may hold build products, which costs a rebuild if it does not.
 const CONTENT_ADDRESSED_CACHES: [&str; 11] =
