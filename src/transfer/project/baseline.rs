@@ -4,7 +4,7 @@
 //! not listed in advance, but recognized by a ctime before the job's start.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::os::unix::ffi::OsStrExt as _;
@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use super::ProjectLocation;
 use super::files::{self, is_in_git_directory};
-use super::index::{ContentHash, FileHashEntry, FileHashIndex, SigningKey, changed_at};
+use super::index::{ContentHash, FileHashEntry, FileHashIndex, HashedFiles, SigningKey, changed_at};
 use crate::{as_path, pattern};
 
 /// The files that a job was given, and the time at which it started.
@@ -22,7 +22,7 @@ pub(super) struct Baseline<'a> {
     job_start: SystemTime,
     /// The time at which the last sync ended.
     synced: SystemTime,
-    project_files: HashMap<Vec<u8>, FileHashEntry>,
+    project_files: HashedFiles,
     /// The hashes of the project files that are no longer at their paths, computed on first use.
     missing_hashes: OnceCell<HashSet<ContentHash>>,
     /// The project's regular files with their modification times, computed on first use.

@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use remuda_daemon::atomic_file::{AtomicFile, Durability, folder_of};
 use remuda_daemon::io_errors::if_present;
 use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectFile, ProjectFileEnd};
@@ -191,6 +192,19 @@ pub(super) fn send(
     let read = if is_over_limit { read.flatten() } else { read? };
     to.add(Part::End(ProjectFileEnd { cut: read.is_err() }))?;
     Ok(read)
+}
+
+/// Reads a regular file of at most `max_bytes`. Anything else that a job may have put there, such as a pipe, is empty.
+pub(super) fn read_if_regular(path: &Path, max_bytes: u64) -> Vec<u8> {
+    let is_usable = fs::symlink_metadata(path).is_ok_and(|found| found.is_file() && found.len() <= max_bytes);
+    if is_usable { fs::read(path).unwrap_or_default() } else { Vec::new() }
+}
+
+/// Replaces a private file atomically, after creating its directory.
+pub(super) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    fs::create_dir_all(folder_of(path))?;
+    let temporary = path.with_extension(uuid::Uuid::new_v4().simple().to_string());
+    AtomicFile { path, temporary: &temporary, mode: 0o600, synced: Durability::Nothing }.write(bytes)
 }
 
 pub(super) fn create_file(path: &Path, mode: u32) -> io::Result<File> {

@@ -10,17 +10,16 @@
 //! * A file that changed just before it was read gets no stamp, because it could change again within the same tick of
 //!   the file system's clock.
 
-use std::collections::HashMap;
-use std::fs::{self, Metadata};
+use std::collections::BTreeMap;
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use remuda_daemon::atomic_file::{AtomicFile, Durability, folder_of};
 use serde::{Deserialize, Serialize};
 
-use super::files;
+use super::files::{self, ProjectTree};
 
 /// The format version of the file that caches a project's hashes. It is the file's first byte, and is followed by a
 /// signature of the rest. A file in another format is ignored.
@@ -89,6 +88,9 @@ pub(super) struct FileHashEntry {
     pub(super) stamp: Option<FileStatSnapshot>,
 }
 
+/// Files in the order of their paths, which is also the order in which the client sends their ranks.
+pub(super) type HashedFiles = BTreeMap<Vec<u8>, FileHashEntry>;
+
 /// The known hashes of a project's files.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileHashIndex {
@@ -96,7 +98,7 @@ pub(super) struct FileHashIndex {
     pub(super) id: Vec<u8>,
     /// The epoch (fencing token) of the lease under which the project was sent to the worker. Unused on the client.
     pub(super) lease: u64,
-    pub(super) files: HashMap<Vec<u8>, FileHashEntry>,
+    pub(super) files: HashedFiles,
     /// The checkouts that were last sent to the worker, newest first, each with the newest ctime of its files then.
     /// They are stored after the other fields, where releases before 0.6.0 ignore them.
     #[serde(skip)]
@@ -110,9 +112,7 @@ impl FileHashIndex {
     /// Reads the cache of file hashes at `path`, or returns an empty one if there is none. If it was not signed with
     /// `key`, its file paths are kept but its hashes are not trusted.
     pub(super) fn load(path: &Path, key: &SigningKey) -> Self {
-        // A job may have put anything at this path, such as a pipe.
-        let is_file = fs::symlink_metadata(path).is_ok_and(|found| found.is_file());
-        let bytes = if is_file { fs::read(path).unwrap_or_default() } else { Vec::new() };
+        let bytes = files::read_if_regular(path, u64::MAX);
         let Some((signature, rest)) =
             bytes.strip_prefix(&[INDEX_FORMAT_VERSION]).and_then(<[u8]>::split_first_chunk::<32>)
         else {
@@ -140,10 +140,7 @@ impl FileHashIndex {
 
     pub(super) fn save(&self, path: &Path, key: &SigningKey) -> io::Result<()> {
         let rest = postcard::to_allocvec(&(self, &self.syncs)).map_err(io::Error::other)?;
-        let bytes = [&[INDEX_FORMAT_VERSION][..], blake3::keyed_hash(key, &rest).as_bytes(), &rest].concat();
-        fs::create_dir_all(folder_of(path))?;
-        let temporary = path.with_extension(uuid::Uuid::new_v4().simple().to_string());
-        AtomicFile { path, temporary: &temporary, mode: 0o600, synced: Durability::Nothing }.write(&bytes)
+        files::replace(path, &[&[INDEX_FORMAT_VERSION][..], blake3::keyed_hash(key, &rest).as_bytes(), &rest].concat())
     }
 }
 
@@ -161,6 +158,11 @@ impl FileHashEntry {
     /// Hashes the file at `path`, whose `metadata` must have been read after the time `at`.
     pub(super) fn read(path: &Path, metadata: &Metadata, at: SystemTime) -> io::Result<Self> {
         Ok(Self::new(files::hash_file(path, metadata)?, metadata, at))
+    }
+
+    /// Returns the modification time of the file at `path`, which is looked up only if this entry has no stamp.
+    pub(super) fn modified(&self, tree: &mut ProjectTree, path: &[u8]) -> Option<SystemTime> {
+        Some(self.stamp.or_else(|| Some(FileStatSnapshot::of(&tree.metadata(path).ok()??)))?.modified())
     }
 
     /// Returns `true` if nothing has changed the file since this entry was made.

@@ -7,7 +7,7 @@
 //! * A received file's time depends only on the start of the sync and on its rank, not on the order of arrival.
 //! * A job cannot suppress the next lease's sweep, because only an index with a valid signature proves an earlier sync.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt as _;
@@ -19,7 +19,7 @@ use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOutcome, ProjectSu
 use rustix::fs::{FileType, FlockOperation};
 
 use super::files::{self, ProjectTree, is_in_git_directory, parent_of};
-use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, finalize_content_hash};
+use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, HashedFiles, SigningKey, finalize_content_hash};
 use super::order::{TIME_STEP, UNRANKED, advance_times};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{FILES_MAX, ProjectLocation, groups, protocol_error, repository, shared_sources, shorten_path_list, sweep};
@@ -59,12 +59,12 @@ pub(crate) fn receive(
     let is_index_blank = index.id.is_empty() && location.list.symlink_metadata().is_ok();
     let mut incoming = IncomingProject {
         tree: ProjectTree::new(&location.folder),
-        files: HashMap::new(),
+        files: HashedFiles::new(),
         time: SystemTime::now(),
         restores_owners: is_first_sync && !offer.summary_only,
     };
 
-    let formerly_removed = index.files.extract_if(|_, entry| *entry == FileHashEntry::REMOVED);
+    let formerly_removed = index.files.extract_if(.., |_, entry| *entry == FileHashEntry::REMOVED);
     let mut removed: Vec<_> = formerly_removed.map(|(path, _)| path).collect();
     let (existing, modified) = incoming.existing_files(index.files);
     removed.extend(modified.iter().filter(|path| !incoming.files.contains_key(*path)).cloned());
@@ -150,7 +150,7 @@ pub(crate) fn receive(
 /// The state of a project while it is being received.
 struct IncomingProject {
     tree: ProjectTree,
-    files: HashMap<Vec<u8>, FileHashEntry>,
+    files: HashedFiles,
     /// The start of the sync, to which each received file's rank is added.
     time: SystemTime,
     /// Whether to restore the owner of files whose owner an earlier job has changed.
@@ -161,10 +161,9 @@ impl IncomingProject {
     /// Inspects the files that the previous sync left on the worker, as listed in `index`. Returns two lists: the files
     /// that still exist, with their current modes and hashes, and the paths that a job has changed or removed. An
     /// unreadable file counts as removed.
-    fn existing_files(&mut self, index: HashMap<Vec<u8>, FileHashEntry>) -> (Vec<ProjectFile>, Vec<Vec<u8>>) {
+    fn existing_files(&mut self, index: HashedFiles) -> (Vec<ProjectFile>, Vec<Vec<u8>>) {
         let mut existing = Vec::with_capacity(index.len());
         let mut modified = Vec::new();
-        self.files.reserve(index.len());
         for (path, sent) in index {
             let current = self.current_state(&path, &sent);
             if current.is_none_or(|(_, known)| known.hash != sent.hash) && !is_in_git_directory(&path) {
@@ -265,9 +264,7 @@ impl IncomingProject {
     /// Makes each file newer than anything in `~/.cache` that was built from another checkout's version of it.
     fn date_shared_sources(&mut self, location: &ProjectLocation) -> io::Result<()> {
         for (path, earliest) in shared_sources::record(location, &self.files, self.time) {
-            let stamp =
-                self.files[&path].stamp.or_else(|| Some(FileStatSnapshot::of(&self.tree.metadata(&path).ok()??)));
-            if stamp.is_some_and(|stamp| stamp.modified() < earliest) {
+            if self.files[&path].modified(&mut self.tree, &path).is_some_and(|time| time < earliest) {
                 self.touch(&path, earliest)?;
             }
         }
@@ -279,16 +276,13 @@ impl IncomingProject {
         if !ranks.is_empty() && ranks.len() != self.files.len() {
             return Err(protocol_error("the ranks do not match the project's files"));
         }
-        let mut files: Vec<_> = self.files.iter().collect();
-        files.sort_unstable_by_key(|(path, _)| *path);
 
         // A time in the future would be passed on to all later files, so it is replaced.
         let now = SystemTime::now();
         let mut times = Vec::with_capacity(ranks.len());
         let mut changes = Vec::new();
-        for ((path, known), &rank) in files.into_iter().zip(ranks).filter(|(_, rank)| **rank != UNRANKED) {
-            let stamp = known.stamp.or_else(|| Some(FileStatSnapshot::of(&self.tree.metadata(path).ok()??)));
-            let time = stamp.map_or(now, |stamp| stamp.modified());
+        for ((path, known), &rank) in self.files.iter().zip(ranks).filter(|(_, rank)| **rank != UNRANKED) {
+            let time = known.modified(&mut self.tree, path).unwrap_or(now);
             changes.extend((time > now).then(|| (path.clone(), now)));
             times.push((rank, time.min(now), path));
         }

@@ -3,14 +3,13 @@
 //! The client sends a git index without `stat` data. Until it is refreshed, commands such as `git diff-index` report
 //! every file as changed.
 
-use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::process::{Command, Stdio};
 
 use remuda_daemon::escape;
 
 use super::files::ProjectTree;
-use super::index::{FileHashEntry, FileStatSnapshot, TIMESTAMP_RESOLUTION};
+use super::index::{FileStatSnapshot, HashedFiles, TIMESTAMP_RESOLUTION};
 use crate::{Report, as_path};
 
 /// Refreshes the git index of each repository, and warns if git cannot use one. Does nothing if git is not installed.
@@ -19,7 +18,7 @@ use crate::{Report, as_path};
 /// not read all files again, until the client or a job changes it.
 pub(super) fn refresh_indexes(
     tree: &mut ProjectTree,
-    files: &mut HashMap<Vec<u8>, FileHashEntry>,
+    files: &mut HashedFiles,
     repositories: &[Vec<u8>],
     report: &mut Report,
 ) {

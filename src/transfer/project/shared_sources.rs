@@ -4,53 +4,44 @@
 //! there is only right for the current sources if every source that has changed since its build is newer than it. This
 //! module therefore records when each path last got other contents, whichever checkout sent them.
 
-use std::collections::HashMap;
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use remuda_daemon::atomic_file::{AtomicFile, Durability, folder_of};
+use remuda_daemon::atomic_file::folder_of;
 
 use super::ProjectLocation;
-use super::files::is_in_git_directory;
-use super::index::{ContentHash, FileHashEntry};
+use super::files::{is_in_git_directory, read_if_regular, replace};
+use super::index::{ContentHash, HashedFiles};
 
 /// The directories in `~/.cache` whose tools find their entries by name or by hash, so that times do not matter. Any
 /// other may hold build products, which costs a rebuild if it does not.
 const CONTENT_ADDRESSED_CACHES: [&str; 11] =
     ["bazel", "bazelisk", "ccache", "go-build", "node", "pip", "pnpm", "pypoetry", "sccache", "uv", "yarn"];
 
-/// The last contents of each path, and the earliest modification time that they may have.
-type Record = HashMap<Vec<u8>, (ContentHash, SystemTime)>;
+/// The last contents of each path, and the earliest modification time that they may have, in the order of the paths.
+type Record<'a> = Vec<(&'a [u8], ContentHash, SystemTime)>;
 
 /// Records the `files` of a sync that began at `now`, and returns the earliest time that each may have. Files that may
 /// have any time are left out.
-pub(super) fn record(
-    location: &ProjectLocation,
-    files: &HashMap<Vec<u8>, FileHashEntry>,
-    now: SystemTime,
-) -> Vec<(Vec<u8>, SystemTime)> {
-    let path = &location.shared_sources;
-    // A job may have put anything at this path, such as a pipe.
-    let bytes = fs::symlink_metadata(path).is_ok_and(|found| found.is_file()).then(|| fs::read(path).ok()).flatten();
-    let before: Record = bytes.and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default();
+pub(super) fn record(location: &ProjectLocation, files: &HashedFiles, now: SystemTime) -> Vec<(Vec<u8>, SystemTime)> {
+    let bytes = read_if_regular(&location.shared_sources, u64::MAX);
+    let before: Record<'_> = postcard::from_bytes(&bytes).unwrap_or_default();
 
     // If nothing can have been built from other contents, the files keep their times and the checkout stays warm.
     let changed_at = if !before.is_empty() && may_hold_products(location) { now } else { UNIX_EPOCH };
+    let mut earlier = before.iter().peekable();
     let sources = files.iter().filter(|(path, _)| !is_in_git_directory(path)).map(|(path, file)| {
-        let unchanged = before.get(path).filter(|(hash, _)| *hash == file.hash);
-        (path.clone(), (file.hash, unchanged.map_or(changed_at, |(_, time)| now.min(*time))))
+        while earlier.next_if(|(other, ..)| *other < &path[..]).is_some() {}
+        let unchanged = earlier.next_if(|(other, hash, _)| other == path && *hash == file.hash);
+        (&path[..], file.hash, unchanged.map_or(changed_at, |(.., time)| now.min(*time)))
     });
-    let after: Record = sources.collect();
+    let after: Record<'_> = sources.collect();
 
-    if after != before
-        && let Ok(bytes) = postcard::to_allocvec(&after)
-    {
-        let temporary = path.with_extension(uuid::Uuid::new_v4().simple().to_string());
+    if after != before {
         // Ignore errors, as for the index. A job can make this directory unusable, which must not fail later jobs.
-        let _ = fs::create_dir_all(folder_of(path));
-        let _ = AtomicFile { path, temporary: &temporary, mode: 0o600, synced: Durability::Nothing }.write(&bytes);
+        let _ = postcard::to_allocvec(&after).map(|bytes| replace(&location.shared_sources, &bytes));
     }
-    after.into_iter().map(|(path, (_, time))| (path, time)).filter(|(_, time)| *time > UNIX_EPOCH).collect()
+    after.into_iter().filter(|(.., time)| *time > UNIX_EPOCH).map(|(path, _, time)| (path.to_vec(), time)).collect()
 }
 
 /// Returns `true` if the directory of the record holds more than download caches and the files of project syncs.

@@ -14,7 +14,7 @@
 //! * No pattern protects the `.git` of a project directory, so a job's hooks and settings never reach the next job.
 
 use std::cell::LazyCell;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -24,7 +24,7 @@ use ignore::gitignore::Gitignore;
 use remuda_wire::agent::v1::{ProjectDone, ProjectOutcome};
 
 use super::files::{self, is_in_git_directory};
-use super::index::FileHashEntry;
+use super::index::HashedFiles;
 use super::rules::{Rules, parse_ignore_file};
 use super::shorten_path_list;
 use crate::{as_path, stage, with_path};
@@ -41,7 +41,7 @@ type LazyIgnorePatterns = LazyCell<Gitignore, Box<dyn FnOnce() -> Gitignore>>;
 
 struct StrayFileSweep<'a> {
     top: &'a Path,
-    files: &'a HashMap<Vec<u8>, FileHashEntry>,
+    files: &'a HashedFiles,
     /// The directories that contain project files.
     project_directories: HashSet<&'a [u8]>,
     /// The directories that may have lost their last project file since the previous sync.
@@ -58,7 +58,7 @@ struct StrayFileSweep<'a> {
 /// `former_files` are the paths of the previous sync that a job or the user has since removed.
 pub(super) fn remove_stray_files(
     root: &Path,
-    files: &HashMap<Vec<u8>, FileHashEntry>,
+    files: &HashedFiles,
     former_files: &[Vec<u8>],
     ignored: &ProjectDone,
 ) -> io::Result<ProjectOutcome> {
@@ -184,8 +184,5 @@ impl StrayFileSweep<'_> {
 
 /// Parses a `.gitignore`. Like git, this does not follow a symlink and skips invalid lines.
 fn read_gitignore(file: &Path) -> Gitignore {
-    let is_usable =
-        fs::symlink_metadata(file).is_ok_and(|found| found.is_file() && found.len() <= MAX_IGNORE_FILE_BYTES);
-    let bytes = if is_usable { fs::read(file).unwrap_or_default() } else { Vec::new() };
-    parse_ignore_file(&String::from_utf8_lossy(&bytes)).0
+    parse_ignore_file(&String::from_utf8_lossy(&files::read_if_regular(file, MAX_IGNORE_FILE_BYTES))).0
 }
