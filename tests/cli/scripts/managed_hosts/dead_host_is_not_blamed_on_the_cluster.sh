@@ -5,5 +5,5 @@
 #: timeout 240
 
 ## the agent is killed
-kill -KILL $(dev_pid agent 1); remuda run -- true 2>&1 | grep ^hint
+kill -KILL $(dev_pid agent 1); remuda run --host-timeout 1m -- true 2>&1 | grep ^hint
 #> hint: check that the worker's host and its agent are running{}
