@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use remuda_client::{CallOptions, Client, Secret, WatchItem, WatchOptions};
 use remuda_wire::v1::agent_service_client::AgentServiceClient;
 use remuda_wire::v1::event_service_client::EventServiceClient;
@@ -411,8 +411,17 @@ async fn check_watch_filters(cluster: &Cluster) -> Result<()> {
     ensure!(message.bookmark && began.elapsed() < Duration::from_secs(9), "after {:?}: {message:?}", began.elapsed());
 
     let options = WatchOptions { parent: POOL.into(), from: remuda_client::WatchStart::Workers, ..Default::default() };
-    let first = client.watch(options).next().await.context("workers")??;
-    let expected = WatchItem::Workers { workers: vec![worker(client, WORKER).await?], first: true };
+    let mut first = client.watch(options).next().await.context("workers")??;
+    let mut read = worker(client, WORKER).await?;
+
+    // The time until the retry passes between the two calls, so it is checked separately.
+    let WatchItem::Workers { workers, .. } = &mut first else { bail!("the watch started with {first:?}") };
+    for shown in workers.iter_mut().chain([&mut read]) {
+        let remaining = time(shown.obligations.first_mut().context("the failed check")?.remaining.take())?;
+        ensure!(!remaining.is_zero() && remaining <= Duration::from_secs(60), "the retry is due in {remaining:?}");
+    }
+
+    let expected = WatchItem::Workers { workers: vec![read], first: true };
     ensure!(first == expected, "{first:?}\nis not {expected:?}");
     Ok(())
 }
