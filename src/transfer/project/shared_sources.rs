@@ -31,6 +31,7 @@ pub(super) fn record(location: &ProjectLocation, files: &HashedFiles, now: Syste
     let changed_at = if !before.is_empty() && may_hold_products(location) { now } else { UNIX_EPOCH };
     let mut earlier = before.iter().peekable();
     let sources = files.iter().filter(|(path, _)| !is_in_git_directory(path)).map(|(path, file)| {
+        // Both lists are sorted, so this skips the entries of files that have been removed or changed.
         while earlier.next_if(|(other, ..)| *other < &path[..]).is_some() {}
         let unchanged = earlier.next_if(|(other, hash, _)| other == path && *hash == file.hash);
         (&path[..], file.hash, unchanged.map_or(changed_at, |(.., time)| now.min(*time)))
@@ -52,4 +53,33 @@ fn may_hold_products(location: &ProjectLocation) -> bool {
     };
     let entries = fs::read_dir(folder_of(&location.shared_sources));
     entries.is_ok_and(|entries| entries.flatten().any(|entry| !is_harmless(&entry)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::project::index::FileHashEntry;
+
+    #[test]
+    fn only_added_and_changed_sources_get_a_new_time() {
+        let cache = tempfile::tempdir().unwrap();
+        fs::create_dir(cache.path().join("build")).unwrap();
+        let location = ProjectLocation {
+            folder: ".".into(),
+            list: cache.path().join("remuda/project"),
+            shared_sources: cache.path().join("remuda.sources"),
+            lease: 1,
+        };
+        let now = SystemTime::now();
+        let sync = |files: &[(u8, u8)]| {
+            let entry = |hash| FileHashEntry { hash: [hash; 16], stamp: None };
+            record(&location, &files.iter().map(|&(name, hash)| (vec![name], entry(hash))).collect(), now)
+        };
+
+        assert_eq!(sync(&[(b'a', 1), (b'b', 1), (b'c', 1), (b'e', 1)]), []);
+
+        // This removes `a`, changes `c` and adds `d`.
+        let dated = sync(&[(b'b', 1), (b'c', 2), (b'd', 1), (b'e', 1)]);
+        assert_eq!(dated, [(b"c".to_vec(), now), (b"d".to_vec(), now)]);
+    }
 }
