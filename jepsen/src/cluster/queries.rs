@@ -2,7 +2,7 @@
 //! history.
 
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result};
 use remuda_wire::v1;
@@ -79,6 +79,19 @@ impl Cluster {
         let mut leaders: Vec<u64> = queries.join_all().await.into_iter().flatten().collect();
         leaders.sort_unstable();
         leaders
+    }
+
+    /// Waits up to `limit` for the replica in `slot` to consider itself leader, and then returns the
+    /// [`primaries`](Self::primaries). Followers name a new leader before it is ready to lead.
+    pub(crate) async fn primaries_once_leading(&self, slot: u64, limit: Duration) -> Vec<u64> {
+        let deadline = Instant::now() + limit;
+        loop {
+            let leaders = self.primaries().await;
+            if leaders.contains(&slot) || Instant::now() >= deadline {
+                return leaders;
+            }
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the index of the agent that serves `worker`.

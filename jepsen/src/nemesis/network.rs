@@ -170,10 +170,13 @@ impl Nemesis<'_> {
         cut_off(self, leader);
         let next = self.cluster.successor(Some(leader), FAILOVER_TIMEOUT).await;
         let gap_ms = self.record_failover_time(Fault::Primaries, began, next);
-        let claims = self.cluster.primaries().await;
+
+        let mut claims = Vec::new();
         if let Some(next) = next {
+            claims = self.cluster.primaries_once_leading(next, FAILOVER_TIMEOUT).await;
             cut_off(self, next);
         }
+
         tokio::time::sleep(duration).await;
         let packets = self.replica_link_counters() - before;
         self.fabric.heal();
