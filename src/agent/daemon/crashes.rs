@@ -5,7 +5,8 @@
 //! a job and a return. The job leaves files in all its directories, changes the mode of two of them, and leaves a
 //! daemon that ignores SIGTERM. The test plays the registry and the lease holder, and retries each call until it
 //! succeeds, regardless of where the crash happens. Supervisor failpoints kill the supervisor instead of the agent.
-//! Jobs run with the normal containment, which the test also verifies.
+//! Jobs run with the normal containment, which the test also verifies. If a killed supervisor was the job's only
+//! boundary, the cleaning must fail until an operator resumes the worker.
 //!
 //! # Invariants
 //!
@@ -37,6 +38,8 @@ const SECRET: &[u8] = b"s";
 const EXTRA_DIRECTORY_MODE: u32 = 0o1777;
 /// The number of scenarios that run concurrently. Each spends most of its time waiting.
 const CONCURRENT_SCENARIOS: usize = 3;
+/// The capabilities that each give a job a boundary which outlives its supervisor.
+const LASTING_BOUNDARIES: [&str; 3] = ["cgroup", "namespaces", "own-uid"];
 
 /// The point at which the agent crashes: the `hit`-th time it reaches the failpoint `place` while running the cleaning
 /// plan `plan`.
@@ -64,6 +67,7 @@ impl CrashPoint {
 /// The state of one test scenario, in which the agent crashes at a chosen point and must still clean its worker.
 struct CrashScenario {
     place: &'static str,
+    disabled_capabilities: &'static [&'static str],
     steps: usize,
     /// The agent under test. It is declared before `rig` so that it is dropped before the rig cleans up its leftovers.
     agent: AgentProcess,
@@ -75,7 +79,7 @@ struct CrashScenario {
 }
 
 impl CrashScenario {
-    async fn begin(CrashPoint { place, hit, plan }: CrashPoint) -> Self {
+    async fn begin(CrashPoint { place, hit, plan }: CrashPoint, disabled_capabilities: &'static [&str]) -> Self {
         let rig = Rig::new(1).await;
         let extra_directory = rig.home.path().join("further");
         std::fs::create_dir(&extra_directory).unwrap();
@@ -85,9 +89,9 @@ impl CrashScenario {
         rig.registry.change(|memory| memory.plan = Some(plan));
         // An agent that sees in its watch that its report was taken does not wait for the answer.
         rig.replicas[0].faults.lags_with_report.store(place == "agent.report.after_answer", Ordering::SeqCst);
-        let agent = AgentProcess::start(&rig, &format!("{place}=abort*{hit}"));
+        let agent = AgentProcess::start_without(&rig, &format!("{place}=abort*{hit}"), disabled_capabilities);
         let process_tag = format!("story-{}", uuid::Uuid::new_v4().simple());
-        Self { place, steps, agent, rig, process_tag, crashes: 0 }
+        Self { place, disabled_capabilities, steps, agent, rig, process_tag, crashes: 0 }
     }
 
     /// Restarts the agent if it has crashed.
@@ -97,7 +101,7 @@ impl CrashScenario {
             self.crashes += 1;
             assert_eq!(self.crashes, 1, "{}: the agent that came after died too", self.place);
             self.rig.lag(false);
-            self.agent = AgentProcess::start(&self.rig, "");
+            self.agent = AgentProcess::start_without(&self.rig, "", self.disabled_capabilities);
         }
     }
 
@@ -127,6 +131,7 @@ impl CrashScenario {
     /// Runs the whole scenario and checks that the worker ends up clean.
     async fn run_scenario(mut self) {
         let place = self.place;
+        let _job = KillOnDrop(self.process_tag.clone());
         self.poll_until("a session", async |case| {
             let memory = case.rig.registry.memory.lock();
             memory.session.filter(|_| !memory.heartbeats.is_empty())
@@ -148,15 +153,10 @@ impl CrashScenario {
             self.assert_contained(may_have_ended);
         }
 
-        let first = self.rig.registry.assign(WORKER_NAME);
-        let receipt = self
-            .poll_until("an accepted report", async |case| {
-                let memory = case.rig.registry.memory.lock();
-                let run = memory.reports.iter().rev().find(|report| memory.accepted.contains(&report.run))?;
-                assert!(run.run >= first);
-                Some(run.receipt.clone().unwrap())
-            })
-            .await;
+        let mut receipt = self.clean("RETURNED").await;
+        if place.starts_with("agent.supervisor.") && LASTING_BOUNDARIES.iter().all(|name| self.lacks(name)) {
+            receipt = self.resume_after_lost_boundary(&receipt).await;
+        }
         receipt.check(place);
         assert_eq!(receipt.steps.len(), self.steps, "{place}: {receipt:?}");
 
@@ -173,12 +173,47 @@ impl CrashScenario {
         drop(rig);
     }
 
+    /// Assigns a cleaning run with this cause, and returns its receipt or that of a run that has replaced it.
+    async fn clean(&mut self, cause: &str) -> v1::CleaningReceipt {
+        let first = self.rig.registry.assign_for(WORKER_NAME, cause);
+        self.poll_until("an accepted report", async |case| {
+            let memory = case.rig.registry.memory.lock();
+            let is_accepted = |run| run >= first && memory.accepted.contains(&run);
+            let report = memory.reports.iter().rev().find(|report| is_accepted(report.run))?;
+            Some(report.receipt.clone().unwrap())
+        })
+        .await
+    }
+
+    /// Asserts that `receipt` has failed because of the killed supervisor. Then ends the job's processes and resumes
+    /// the worker, as an operator would, and returns the next receipt.
+    async fn resume_after_lost_boundary(&mut self, receipt: &v1::CleaningReceipt) -> v1::CleaningReceipt {
+        let reports_loss = |step: &v1::StepResult| {
+            step.outcome() == v1::step_result::Outcome::Failed
+                && step.evidence.contains("killed-supervisor-left-unknown-processes=1")
+        };
+        assert!(receipt.steps.iter().any(reports_loss), "{}: {receipt:?}", self.place);
+
+        self.poll_until("the end of the job's processes", async |case| {
+            (kill_tagged_processes(&case.process_tag) == 0).then_some(())
+        })
+        .await;
+
+        self.clean("RESUMED").await
+    }
+
+    /// Returns `true` if the agent has reported that its host lacks this capability.
+    fn lacks(&self, capability: &str) -> bool {
+        let memory = self.rig.registry.memory.lock();
+        memory.opens.last().unwrap().missing_capabilities.iter().any(|missing| missing == capability)
+    }
+
     /// Asserts that the job has its own user and namespaces, if the agent reports that the host supports them. If
     /// `may_have_ended` is set, the job may have no processes.
     fn assert_contained(&self, may_have_ended: bool) {
-        let missing = self.rig.registry.memory.lock().opens.last().unwrap().missing_capabilities.clone();
-        let lacks = |name: &str| missing.iter().any(|missing| missing == name);
-        if lacks("own-uid") || lacks("namespaces") {
+        let lacks_user = self.lacks("own-uid");
+        let lacks_namespaces = self.lacks("namespaces");
+        if (lacks_user || lacks_namespaces) && self.disabled_capabilities.is_empty() {
             skip("jobs cannot be contained here");
         }
 
@@ -191,12 +226,12 @@ impl CrashScenario {
                 if !crate::os::process::is_alive(id) {
                     continue;
                 }
-                assert_eq!(mine, lacks("own-uid"), "{}: the job has the agent's user; {missing:?}", self.place);
+                assert_eq!(mine, lacks_user, "{}: whether the job has the agent's user", self.place);
                 // Another user's namespace cannot be read without CAP_SYS_PTRACE.
                 if theirs.is_some() {
                     let shared = theirs == space("self");
-                    assert_eq!(shared, lacks("namespaces"), "{}: the job sees the host; {missing:?}", self.place);
-                } else if !lacks("namespaces") {
+                    assert_eq!(shared, lacks_namespaces, "{}: whether the job sees the host", self.place);
+                } else if !lacks_namespaces {
                     continue;
                 }
                 seen += 1;
@@ -261,6 +296,15 @@ impl CrashScenario {
             }
             Err(status) => panic!("{}: {status:?}", self.place),
         }
+    }
+}
+
+/// Kills the processes with this tag when it is dropped. After a failure, the rig cannot find those of a lost boundary.
+struct KillOnDrop(String);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        kill_tagged_processes(&self.0);
     }
 }
 
@@ -363,6 +407,15 @@ fn count_tagged_processes(process_tag: &str) -> usize {
     tagged_processes(process_tag).len()
 }
 
+/// Kills the live processes that have this tag, and returns their number.
+fn kill_tagged_processes(process_tag: &str) -> usize {
+    let processes = tagged_processes(process_tag);
+    for id in &processes {
+        let _ = crate::os::process::signal(*id, rustix::process::Signal::KILL, false);
+    }
+    processes.len()
+}
+
 /// Returns the entries of the subdirectory `name` of every worker's directory.
 fn worker_entries(state: &Path, name: &str) -> Vec<PathBuf> {
     let below = |directory: &Path| -> Vec<PathBuf> {
@@ -384,8 +437,20 @@ async fn worker_is_cleaned_after_a_crash_at_any_step() {
 async fn run_scenarios(crashes: impl Iterator<Item = CrashPoint>) {
     let crashes = futures_util::stream::iter(crashes);
     crashes
-        .for_each_concurrent(CONCURRENT_SCENARIOS, async |death| CrashScenario::begin(death).await.run_scenario().await)
+        .for_each_concurrent(CONCURRENT_SCENARIOS, async |death| {
+            CrashScenario::begin(death, &[]).await.run_scenario().await
+        })
         .await;
+}
+
+/// This is an ordinary user's situation on a host without user namespaces.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_needs_a_resume_after_a_crash_of_the_only_boundary() {
+    for place in failpoint::places::AGENT.iter().filter(|place| place.starts_with("agent.supervisor.")) {
+        // This plan does not inspect the host's IPC objects and sockets, which other tests create as the same user.
+        let crash = CrashPoint { place, hit: 1, plan: plan_with_hooks };
+        CrashScenario::begin(crash, &LASTING_BOUNDARIES).await.run_scenario().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

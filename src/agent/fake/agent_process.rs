@@ -56,6 +56,12 @@ pub(crate) struct AgentProcess {
 impl AgentProcess {
     /// Starts an agent that uses this rig. `failpoints` may be empty.
     pub(crate) fn start(rig: &Rig, failpoints: &str) -> Self {
+        Self::start_without(rig, failpoints, &[])
+    }
+
+    /// Starts an agent like [`start`](Self::start), with these capabilities of the host disabled.
+    pub(crate) fn start_without(rig: &Rig, failpoints: &str, disabled_capabilities: &[&str]) -> Self {
+        let without = (!disabled_capabilities.is_empty()).then(|| ("REMUDA_WITHOUT", disabled_capabilities.join(",")));
         let endpoints: Vec<&str> = rig.replicas.iter().map(|replica| replica.endpoint.as_str()).collect();
         let marks = rig.home.path().join("marks");
         let log = std::fs::OpenOptions::new().create(true).append(true).open(rig.home.path().join("log")).unwrap();
@@ -65,6 +71,7 @@ impl AgentProcess {
             .env(ENDPOINTS_VAR, endpoints.join(","))
             .env("REMUDA_FAILPOINTS", failpoints)
             .env("REMUDA_FAILPOINT_MARKS", &marks)
+            .envs(without)
             .env_remove("REMUDA_FAILPOINT_GATE")
             .stdin(Stdio::piped())
             .stdout(log.try_clone().unwrap())
