@@ -58,7 +58,7 @@ def test_a_job_that_can_never_start_is_told_until_a_worker_joins(cluster, consol
 
 
 def test_a_pool_without_workers_is_out_of_them(cluster, console):
-    cluster.run("pool", "create", "empty")
+    cluster.run("pool", "create", "empty", "--set", "hosts.max_wait=1s")
     job = cluster.job("any-will-do", "true", pool="empty")
     console.go("#/")
     console.shows("empty is out of workers.")
@@ -77,7 +77,7 @@ def test_heading_lists_the_pools_that_are_out_of_workers(cluster, console):
         ("mac", "arm, gpu and mac are"),
         ("x86", "arm, gpu and 2 other pools are"),
     ]:
-        cluster.run("pool", "create", pool)
+        cluster.run("pool", "create", pool, "--set", "hosts.max_wait=1s")
         cluster.job(f"build-{pool}", "true", pool=pool)
         console.shows(f"{subject} out of workers.")
 
