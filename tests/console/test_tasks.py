@@ -69,10 +69,11 @@ def test_resuming_a_host_leaves_a_colleagues_order_in_force(cluster, console):
     cluster.run("worker", "maintenance", "default/rack-9-a", "--actor", "ann", "--reason", "<b>bad disk</b>")
     cluster.run("worker", "maintenance", "--host", "vm-9", "--actor", "bob")
 
-    console.go("#/pools/default/workers/rack-9-a")
+    console.go("#/workers/default/rack-9-a")
     console.shows("Maintenance by ann: <b>bad disk</b>")
     console.shows("Maintenance of host=vm-9 by bob")
     console.click("main a", "host vm-9")
+    console.shows("For all 2:")
     console.click("main button", "Resume…")
     console.shows("This undoes only the orders for the whole host.")
     console.click("dialog button", "Resume")
