@@ -138,6 +138,10 @@ impl CrashScenario {
         })
         .await;
 
+        for name in self.disabled_capabilities {
+            assert!(self.lacks(name), "{place}: the agent still uses {name}");
+        }
+
         let epoch = self.rig.registry.lease(WORKER_NAME, SECRET);
         let request = self.job_request(epoch);
         let begun = self.poll_until("the job to start", async |case| case.execute(request.clone()).await).await;
