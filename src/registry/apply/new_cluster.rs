@@ -8,6 +8,7 @@
 //! | tokens, revisions, terms, etags | raised above any value that the old cluster can have used |
 //! | log time | advanced past the window of any earlier request |
 //! | deadlines | shifted to keep their remaining time |
+//! | ages of jobs, workers and managed hosts | increased by the time that has passed (`ages.rs`) |
 //! | leases | kept until the worker's agent reports whether they are still current (`registration.rs`) |
 //! | other workers | Lost, and therefore cleaned before they are offered |
 //! | lease-only workers | not cleaned while a holder of the old cluster may be using them (`handover/restore.rs`) |
@@ -19,6 +20,8 @@
 //! * No token, revision, term or etag is used twice, whichever states are restored in whichever order. A restore knows
 //!   nothing of earlier ones, so this relies on the wall clock.
 //! * No worker is Available or Ready until the new cluster has cleaned it.
+
+mod ages;
 
 use crate::id::{
     AccountId, ClientId, ClusterId, PoolId, ReplicaId, RequestId, Revision, SessionId, Token, WaiterId, WorkerId,
@@ -82,7 +85,8 @@ impl NewCluster {
             return Err(ClockBehind { by: Millis(newest - self.wall_ms) });
         };
 
-        let shift = Millis(elapsed_ms).plus(limits::RESTORED_TIME);
+        let skipped = limits::RESTORED_TIME;
+        let shift = Millis(elapsed_ms).plus(skipped);
         advance_counters(state, self, clock_ms, elapsed_ms, shift);
         state.index_deferred_deadlines();
         forget_requests(state);
@@ -93,6 +97,7 @@ impl NewCluster {
         // Ignore the refusal if the old cluster already had this feature level.
         drop(entry.raise_feature_level(limits::FEATURE_LEVEL));
         entry.postpone_deadlines(shift);
+        entry.exclude_from_ages(skipped);
         entry.suspend_fleets();
         entry.end_all_sessions();
         entry.await_holders_after_restore(shift);

@@ -4,6 +4,7 @@ use super::accounts::create;
 use super::*;
 use crate::apply::{ClockBehind, NewCluster, renew};
 use crate::command::NewAccount;
+use crate::event::EventKind;
 use crate::limits;
 use crate::model::account::Role;
 use crate::model::worker::{Cause, TargetState, WorkerState};
@@ -306,4 +307,59 @@ fn restore_preserves_remaining_time_of_deadlines() {
     assert_eq!(before.len(), 6, "w1 and w2 have two each: {before:?}");
     group.restore();
     assert_eq!(left(&group), before);
+}
+
+#[test]
+fn restored_job_and_workers_age_only_by_the_time_that_passed() {
+    let mut group = Group::upgraded(PoolSpec::default(), 3);
+    let epoch = group.lease("w0", &[]).unwrap();
+    group.operate("w1", Operation::Cordon);
+    group.operate("w2", Operation::Maintain { now: false });
+
+    group.restore();
+
+    let now = group.state.log_time();
+    let leased = group.row("w0");
+    let WorkerState::Maintenance(maintenance) = &group.row("w2").state else { panic!("w2 left Maintenance") };
+    let times = [
+        leased.lease().unwrap().granted.at,
+        leased.entered.at,
+        leased.registered.at,
+        leased.last_used_at,
+        group.row("w1").cordon.as_ref().unwrap().at,
+        maintenance.audit.as_ref().unwrap().at,
+    ];
+    assert_eq!(times.map(|at| now.since(at)), [BACKUP_AGE; 6]);
+
+    group.reconnect_agent(&[("w0", Some(epoch))]);
+    group.return_worker(&worker("w0"), epoch, JobOutcome::Success).unwrap();
+    let lengths = group.events.iter().filter_map(|event| match &event.fact {
+        EventKind::Worker(moved) if moved.from == Some(StateKind::Busy) => Some(moved.elapsed),
+        _ => None,
+    });
+    assert_eq!(lengths.collect::<Vec<_>>(), [BACKUP_AGE]);
+}
+
+#[test]
+fn restore_does_not_retire_a_worker_before_its_max_age() {
+    let mut spec = PoolSpec::default();
+    spec.reuse.max_age = Some(BACKUP_AGE.plus(Millis::mins(1)));
+    let mut group = Group::upgraded(spec, 1);
+
+    group.restore();
+    group.reconnect_agent(&[("w0", None)]);
+    group.report("w0");
+
+    assert_eq!(group.kind("w0"), StateKind::Available);
+}
+
+#[test]
+fn restored_managed_host_ages_only_by_the_time_that_passed() {
+    let mut group = super::hosts::managed_pool_at_level(1, limits::FEATURE_LEVEL);
+    let name = group.add_host();
+
+    group.restore();
+
+    let host = group.host(&name);
+    assert_eq!([host.since, host.added_at].map(|at| group.state.log_time().since(at)), [BACKUP_AGE; 2]);
 }

@@ -316,6 +316,13 @@ impl Worker {
         }
     }
 
+    /// Moves the times at which the worker's obligations were given forward by `shift`.
+    pub(crate) fn shift_obligation_times(&mut self, shift: Millis) {
+        if !self.records().is_empty() {
+            self.edit_records(|records| records.iter_mut().for_each(|it| it.audit.at = it.audit.at + shift));
+        }
+    }
+
     /// Replaces the fields of earlier feature levels by records.
     pub(crate) fn upgrade_to_records(&mut self) {
         let upgraded = level7::records_of_worker(self);
