@@ -234,6 +234,9 @@ pub const OWN_SCHEDULER_LEVEL: u32 = 8;
 pub const MISSED_JOBS_LEVEL: u32 = 8;
 /// The feature level from which a cleaning receipt has a typed status for the host's root file system.
 pub(crate) const ROOT_STATUS_LEVEL: u32 = 8;
+/// The feature level from which free workers are cleaned again when their pool's additional directories or guarded
+/// paths change.
+pub(crate) const CLEANED_PATHS_LEVEL: u32 = 8;
 /// The number of obligations at which a worker accepts no orders from further selections. They share the worker's row,
 /// which every change of its state rewrites.
 pub(crate) const OBLIGATIONS_PER_WORKER_MAX: usize = if cfg!(test) { 8 } else { 64 };
@@ -277,8 +280,8 @@ pub const VISIT: Millis = Millis::hours(1);
 /// The maximum number of visits (temporary access to a job without its lease) stored per worker, including ended ones.
 /// They share one row, which each visit rewrites.
 pub const VISITS_PER_WORKER_MAX: usize = if cfg!(test) { 3 } else { 64 };
-/// The maximum number of workers that are cleaned and checked again right away when a pool changes the root file system
-/// for its jobs. Any further worker gets the new file system with its next job.
+/// The maximum number of workers that are cleaned and checked again right away when a pool's plan changes. Any further
+/// worker gets a new root file system with its next job, and the other changes with its next cleaning.
 pub const ROOT_RECHECKS_MAX: usize = 10_000;
 /// The number of caches tracked per worker, which is more than most disks can hold.
 pub const WARM_CACHES_MAX: usize = 4;

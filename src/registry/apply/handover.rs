@@ -21,7 +21,7 @@ mod resources;
 mod restore;
 
 use crate::event::Note;
-use crate::id::{PoolId, Token, WorkerId};
+use crate::id::{Token, WorkerId};
 use crate::limits;
 use crate::model::agent::Agent;
 use crate::model::handover::FormerHolder;
@@ -187,15 +187,5 @@ impl Entry<'_> {
 
         let before = self.state.labels(self.state.workers.get(id).expect("the worker was just changed")).clone();
         self.emit_worker_note(id, Note::LabelsChanged { before });
-    }
-
-    /// Cleans a pool's free lease-only workers (those that run no commands, such as databases) again, after the pool's
-    /// cleaning hooks or health probes have changed.
-    pub(super) fn recheck_after_plan_change(&mut self, pool: &PoolId) {
-        let first = WorkerId { pool: pool.clone(), name: "".into() };
-        let workers = self.state.workers.range(first..).take_while(|(id, _)| id.pool == *pool);
-        let workers = workers.take(limits::ROOT_RECHECKS_MAX).filter(|(_, worker)| self.needs_handover(worker));
-        let workers: Vec<_> = workers.map(|(id, _)| id.clone()).collect();
-        workers.iter().for_each(|id| self.recheck_if_free(id));
     }
 }

@@ -35,7 +35,7 @@ use super::cleaning::CleaningStartDetails;
 use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};
 use super::leases::LeaseEndDetails;
 use super::pools::check_etag;
-use super::roots::is_free;
+use super::rechecks::is_free;
 
 impl Entry<'_> {
     pub(super) fn operate(

@@ -164,12 +164,7 @@ impl Entry<'_> {
             self.state.rebuild_sharing_index(id);
         }
 
-        if before.plan.root() != spec.plan.root() {
-            self.recheck_after_root_change(id, &before);
-        }
-        if before.plan != spec.plan {
-            self.recheck_after_plan_change(id);
-        }
+        self.recheck_after_plan_change(id, &before.plan, &spec.plan);
         self.reschedule_after_update(id, &before, spec);
         if old_sharing != new_sharing {
             self.release_reserved_workers(id);

@@ -23,7 +23,7 @@ use super::entry::Entry;
 use super::evaluate_receipt::{
     ReceiptCriteria, ReceiptEvaluation, ReceiptSource, evaluate_receipt, receipt_for_storage,
 };
-use super::roots::is_free;
+use super::rechecks::is_free;
 
 /// The facts about an attempt to clean a worker that decide what happens next. They are collected before the attempt's
 /// result is applied to the worker.
@@ -110,7 +110,7 @@ impl Entry<'_> {
             agent: worker.agent.clone(),
             generation: cleaning.generation,
             culprit: evaluation.culprit.clone(),
-            plan_is_outdated: self.is_plan_outdated(worker, criteria),
+            plan_is_outdated: self.is_plan_outdated(worker, &criteria.spec.plan),
             siblings_may_be_dirty: receipt.view().shared_residue && cleaning.cause != Cause::SharedResidue,
         };
         let verdict = evaluation.verdict.clone();
@@ -137,15 +137,6 @@ impl Entry<'_> {
         }
         self.first = Some(revision);
         Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
-    }
-
-    /// Returns `true` if a worker must be cleaned again because its pool's settings changed during the cleaning. A
-    /// change to the jobs' root file system always requires that. For a worker that runs no commands, so does any
-    /// change to the cleaning steps or health probes.
-    fn is_plan_outdated(&self, worker: &Worker, criteria: ReceiptCriteria<'_>) -> bool {
-        let used_plan = &criteria.spec.plan;
-        let current_plan = &self.spec(&worker.id).plan;
-        used_plan.root() != current_plan.root() || (self.needs_handover(worker) && used_plan != current_plan)
     }
 
     /// Ends a worker's cleaning attempt according to the `evaluation` of the agent's report (`encoded`). Remembers the

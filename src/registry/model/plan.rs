@@ -343,6 +343,16 @@ impl CleaningPlan {
         self.steps.iter().find(|step| step.kind == StepKind::Root).map(|step| &step.parameters)
     }
 
+    /// Returns `true` if both plans empty the same additional directories and guard the same paths.
+    pub(crate) fn has_same_paths(&self, other: &Self) -> bool {
+        self.folders == other.folders && self.guarded_lists().eq(other.guarded_lists())
+    }
+
+    /// Returns the steps' lists of guarded paths that are not empty, each in JSON.
+    fn guarded_lists(&self) -> impl Iterator<Item = &String> {
+        self.steps.iter().filter_map(|step| step.parameters.get("guarded")).filter(|list| *list != "[]")
+    }
+
     /// Returns `true` if jobs may choose their own container images.
     pub fn allows_job_images(&self) -> bool {
         self.root().is_some_and(|root| root.contains_key("allowed_images"))

@@ -4,7 +4,7 @@
 use crate::apply::cleaning::CleaningStartDetails;
 use crate::apply::entry::Entry;
 use crate::apply::leases::LeaseEndDetails;
-use crate::apply::roots::is_free;
+use crate::apply::rechecks::is_free;
 use crate::command::Operation;
 use crate::event::Note;
 use crate::id::WorkerId;

@@ -1,9 +1,10 @@
 //! Tests that changed settings reach the workers that are already waiting, and that an upgrade reaches stored pools.
 
 use super::{Group, worker};
-use crate::command::Command;
+use crate::command::{Command, Operation};
 use crate::limits;
 use crate::model::lease::JobOutcome;
+use crate::model::plan::StepKind;
 use crate::model::pool::PoolSpec;
 use crate::model::worker::StateKind;
 use crate::scheduling::selector::Labels;
@@ -99,4 +100,80 @@ fn upgrade_derives_the_timeouts_of_stored_pools_without_disturbing_open_runs() {
 
     group.report("w0");
     assert_eq!(group.kind("w0"), StateKind::Available);
+}
+
+fn spec_with_folder(path: &str) -> PoolSpec {
+    spec_with(|spec| spec.plan.folders = vec![path.to_owned()])
+}
+
+fn spec_with_baseline_rules(guarded: &str, allowed: &str) -> PoolSpec {
+    spec_with(|spec| {
+        let step = spec.plan.steps.iter_mut().find(|step| step.kind == StepKind::Baseline).unwrap();
+        step.parameters = [("guarded", guarded), ("allowed", allowed)].map(|(k, v)| (k.into(), v.into())).into();
+    })
+}
+
+#[test]
+fn no_worker_is_offered_before_it_is_cleaned_with_a_new_directory_or_guard() {
+    for spec in [spec_with_folder("/srv/{worker}"), spec_with_baseline_rules(r#"["/opt"]"#, "[]")] {
+        let mut group = Group::upgraded(PoolSpec::default(), 4);
+        group.operate("w1", Operation::Cordon);
+        let epoch = group.lease("w2", &[]).unwrap();
+        group.return_worker(&worker("w2"), epoch, JobOutcome::Success).unwrap();
+        group.lease("w3", &[]).unwrap();
+
+        group.update(spec);
+        // This receipt is for the old settings.
+        group.report("w2");
+        assert_eq!((group.count(StateKind::Cleaning), group.kind("w3")), (3, StateKind::Busy));
+
+        let kinds = ["w0", "w1", "w2"].map(|name| {
+            group.report(name);
+            group.kind(name)
+        });
+        assert_eq!(kinds, [StateKind::Available, StateKind::Ready, StateKind::Available]);
+    }
+}
+
+#[test]
+fn other_changes_to_the_plan_leave_free_workers_in_service() {
+    let mut group = Group::upgraded(PoolSpec::default(), 1);
+
+    group.update(spec_with_baseline_rules("[]", r#"["temporary"]"#));
+    group.update(spec_with(|spec| spec.plan.steps[1].retries = 0));
+
+    assert_eq!(group.kind("w0"), StateKind::Available);
+}
+
+#[test]
+fn new_directory_causes_no_cleaning_until_the_upgrade_is_finished() {
+    let mut group = Group::with_worker();
+    group.ok(Command::RaiseFeatureLevel { level: limits::CLEANED_PATHS_LEVEL - 1 });
+
+    group.update(spec_with_folder("/srv/{worker}"));
+
+    assert_eq!(group.count(StateKind::Available), 1);
+}
+
+#[test]
+fn corrected_directory_retries_failed_workers_but_leaves_operator_actions_in_force() {
+    let mut group = Group::upgraded(PoolSpec::default(), 3);
+    group.update(spec_with_folder("/srv/mistake"));
+    group.operate("w1", Operation::Maintain { now: false });
+    for name in ["w0", "w1", "w2"] {
+        while group.kind(name) == StateKind::Cleaning {
+            let mut receipt = group.receipt(name);
+            match name {
+                "w2" => receipt.measures.disk_free_bytes = Some(1),
+                _ => receipt.steps[4].observed = false,
+            }
+            group.report_with(name, receipt).unwrap();
+        }
+    }
+    assert_eq!(group.count(StateKind::Maintenance), 3);
+
+    group.update(spec_with_folder("/srv/{worker}"));
+
+    let kinds = ["w0", "w1", "w2"].map(|name| group.kind(name));
+    assert_eq!(kinds, [StateKind::Cleaning, StateKind::Maintenance, StateKind::Maintenance]);
 }

@@ -346,6 +346,9 @@ impl Chaos {
         if self.bench.state.feature_level() >= limits::OWN_SCHEDULER_LEVEL {
             spec.set_unique_job_ids(self.seq.is_multiple_of(3));
         }
+        if self.seq.is_multiple_of(7) {
+            spec.plan.folders = vec![format!("/srv/{}/{{worker}}", self.seq % 2)];
+        }
         if self.bench.state.feature_level() >= limits::HOSTS_LEVEL {
             spec.hosts.max = 2;
             spec.hosts.boot_timeout = Millis::secs(40);

@@ -225,6 +225,8 @@ impl World {
         self.spec.retention.lost = Millis::secs(1 + self.rng.below(100));
         self.spec.retention.retired = Millis::secs(1 + self.rng.below(100));
         self.spec.plan.check_timeout.0 -= 1;
+        // Every second update also changes the directories, which has free and failed workers cleaned again.
+        self.spec.plan.folders = vec![format!("/srv/{}/{{worker}}", self.spec.plan.check_timeout.0 / 2)];
         self.apply(Command::UpdatePool {
             pool: POOL.into(),
             spec: Box::new(self.spec.clone()),
