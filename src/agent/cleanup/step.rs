@@ -361,7 +361,7 @@ impl BlockingStep {
     /// Counts everything that did not exist when the worker was last clean, after waiting briefly for the kernel to
     /// finish closing things.
     fn count_baseline_differences(&self, tally: &mut StepTally) -> Result<(), StepError> {
-        let (found, _) = baseline::host_differences_after_retries(
+        let (found, snapshot) = baseline::host_differences_after_retries(
             &self.target.roots,
             &self.snapshot_scope,
             sockets::socket_close_waiter(&self.control),
@@ -376,6 +376,9 @@ impl BlockingStep {
         }
         for other in found.others {
             tally.evidence.note("others-at-work", other);
+        }
+        for (directory, files) in snapshot.partly_read_directories() {
+            tally.evidence.note("size-only", format!("{files} of the files in {directory}"));
         }
         Ok(())
     }

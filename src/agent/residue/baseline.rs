@@ -238,6 +238,7 @@ pub(crate) fn update_baseline_before_job(worker_paths: &WorkerPaths, directories
             worker_paths,
             &SnapshotScope::all_categories(),
             HostWriteAccess::for_next_job(worker_paths),
+            None,
         )?;
         now.around.get_or_insert_default().update_items(around);
         activity::record_cpu_times(worker_paths)?;
@@ -307,7 +308,8 @@ pub(crate) fn host_differences(
 ) -> io::Result<(ChangeAttribution, HostSnapshot)> {
     let before = stored_host_snapshot(worker_paths)?;
     let own_user = worker_paths.uid().is_some();
-    let now = HostSnapshot::capture(worker_paths, scope, HostWriteAccess::widest_since_last_clean(worker_paths)?)?;
+    let job_access = HostWriteAccess::widest_since_last_clean(worker_paths)?;
+    let now = HostSnapshot::capture(worker_paths, scope, job_access, before.as_ref())?;
     let mut differences = now.differences_from(before.as_ref(), own_user, scope);
     if !activity::has_cpu_time_record(worker_paths)? {
         // No job has run since the worker was clean, so someone else started any new units.
@@ -347,6 +349,7 @@ pub(crate) fn add_reported_leftovers_to_baseline(worker_paths: &WorkerPaths) -> 
             worker_paths,
             &SnapshotScope::all_categories(),
             HostWriteAccess::widest_since_last_clean(worker_paths)?,
+            None,
         )?;
         stored.around.get_or_insert_default().accept(named, &now);
         record::write(&file, &stored)?;

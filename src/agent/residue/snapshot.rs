@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::activity::HostActivity;
 use super::disk::{DiskGrowthLimits, DiskUsage};
+use super::guarded::DirectoryDigest;
 use super::{daemons, guarded, ipc_objects, listeners, shared_directories, timers, unit_files};
 use crate::directories;
 use crate::directories::aside;
@@ -124,6 +125,9 @@ pub(crate) struct HostSnapshot {
     subjects: BTreeMap<String, BTreeMap<String, u32>>,
     /// The summary of each file or directory that jobs must not change, by path.
     guarded: BTreeMap<String, String>,
+    /// The digest of each guarded directory, by path. Releases before 0.6.0 record none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    digests: BTreeMap<String, DirectoryDigest>,
     /// The disk usage, if the plan limits its growth.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     room: Option<DiskUsage>,
@@ -155,11 +159,12 @@ impl SnapshotDifference {
 
 impl HostSnapshot {
     /// Takes a snapshot of the parts of the host that `scope` selects. Parts that the worker's jobs could not modify,
-    /// according to `job_access`, are skipped.
+    /// according to `job_access`, are skipped. Guarded directories that are untouched since `earlier` are not read.
     pub(crate) fn capture(
         worker_paths: &WorkerPaths,
         scope: &SnapshotScope,
         job_access: HostWriteAccess,
+        earlier: Option<&Self>,
     ) -> io::Result<Self> {
         let mut snapshot = Self::default();
         let me = rustix::process::geteuid();
@@ -220,7 +225,10 @@ impl HostSnapshot {
 
         if scope.everything {
             for path in &scope.guarded {
-                snapshot.guarded.insert(mounts::shown(path), guarded::summarize_path(path)?);
+                let name = mounts::shown(path);
+                let (summary, digest) = guarded::summarize_path(path, earlier.and_then(|it| it.digests.get(&name)))?;
+                snapshot.digests.extend(digest.map(|digest| (name.clone(), digest)));
+                snapshot.guarded.insert(name, summary);
             }
 
             // The holder of a lease-only worker does not use the agent's disk.
@@ -339,10 +347,9 @@ impl HostSnapshot {
             found.extend(gone.map(|thing| SnapshotDifference::new(category, format!("{thing}{REMOVED_ITEM_SUFFIX}"))));
         }
 
-        for (path, is) in &self.guarded {
-            if let Some(was) = before.and_then(|before| before.guarded.get(path)).filter(|was| *was != is) {
-                found.push(SnapshotDifference::new(GUARDED_PATHS_CATEGORY, format!("{path} is {is}; was {was}")));
-            }
+        for path in self.guarded.keys() {
+            let change = before.and_then(|before| self.describe_guarded_change(path, before));
+            found.extend(change.map(|change| SnapshotDifference::new(GUARDED_PATHS_CATEGORY, change)));
         }
 
         if let (Some(now), Some(then)) = (self.room, before.and_then(|before| before.room)) {
@@ -358,6 +365,24 @@ impl HostSnapshot {
             !scope.allowed.iter().any(|allowed| description.starts_with(allowed.trim()))
         });
         found
+    }
+
+    /// Describes how a guarded path has changed since `before`. Returns `None` if it has not, or was not guarded then.
+    fn describe_guarded_change(&self, path: &str, before: &Self) -> Option<String> {
+        let (is, was) = (self.guarded.get(path)?, before.guarded.get(path)?);
+        if is != was {
+            return Some(format!("{path} is {is}; was {was}"));
+        }
+
+        let (digest, earlier) = (self.digests.get(path)?, before.digests.get(path)?);
+        let entry = &digest.last_changed;
+        (digest.hash != earlier.hash)
+            .then(|| format!("{path} is folder of equal size, but differs; last changed: {entry}"))
+    }
+
+    /// Returns the guarded directories in which some files were not read, each with the number of those files.
+    pub(crate) fn partly_read_directories(&self) -> impl Iterator<Item = (&String, u64)> {
+        self.digests.iter().map(|(path, digest)| (path, digest.unread_files)).filter(|(_, files)| *files > 0)
     }
 }
 

@@ -142,6 +142,44 @@ async fn guarded_paths_are_compared_with_the_clean_baseline() {
 }
 
 #[tokio::test]
+async fn guarded_directory_is_compared_by_its_contents() {
+    let bench = TestHost::uncontained(&["cgroup"]);
+    let tools = bench.outside.join("tools");
+    let version = tools.join("etc/version");
+    fs::create_dir_all(tools.join("etc")).unwrap();
+    fs::write(&version, "1.2").unwrap();
+    let plan = plan_guarding(tools.to_str().unwrap());
+    let baseline_step = async |run| step(&clean(&bench, run, &plan).await, "baseline").clone();
+    assert_eq!(baseline_step(1).await.outcome(), Outcome::Done);
+
+    fs::write(&version, "1.3").unwrap();
+    for run in [2, 3] {
+        let result = baseline_step(run).await;
+        assert_eq!((result.outcome(), result.left), (Outcome::Failed, 1), "run {run}");
+        assert!(result.evidence.starts_with(&format!("guarded=1 [{} is", tools.display())), "{}", result.evidence);
+    }
+
+    // The restored file has another inode and modification time.
+    fs::remove_file(&version).unwrap();
+    fs::write(&version, "1.2").unwrap();
+    assert_eq!(baseline_step(4).await.outcome(), Outcome::Done);
+}
+
+#[tokio::test]
+async fn receipt_reports_guarded_files_that_were_not_read() {
+    let bench = TestHost::uncontained(&["cgroup"]);
+    let images = bench.outside.join("images");
+    fs::create_dir(&images).unwrap();
+    fs::File::create(images.join("sparse")).unwrap().set_len(1 << 30).unwrap();
+
+    let receipt = clean(&bench, 1, &plan_guarding(images.to_str().unwrap())).await;
+
+    let result = step(&receipt, "baseline");
+    let expected = format!("size-only=1 [1 of the files in {}]", images.display());
+    assert_eq!((result.outcome(), &result.evidence), (Outcome::Done, &expected));
+}
+
+#[tokio::test]
 async fn guarded_path_changed_by_a_later_hook_is_residue() {
     let bench = TestHost::uncontained(&["cgroup"]);
     let guarded = bench.outside.join("guarded");

@@ -1,5 +1,7 @@
 //! Tests the comparison of two host snapshots.
 
+use std::os::unix::fs::MetadataExt;
+
 use remuda_wire::v1::{BaselineRules, Step};
 
 use super::*;
@@ -77,6 +79,26 @@ fn allowed_items_match_by_prefix() {
     assert_eq!(left(&now, &["sockets"]), 0, "there is no baseline to compare with");
     let found = now.differences_from(Some(&guarded), false, &allowed(&["sockets"]));
     assert_eq!(lines(&found), ["/g is two; was one"]);
+}
+
+#[test]
+fn guarded_directory_is_comparable_with_a_baseline_that_has_no_digest() {
+    let tools = tempfile::tempdir().unwrap();
+    let snapshot_of_version = |version: &str| {
+        std::fs::write(tools.path().join("version"), version).unwrap();
+        let (summary, digest) = guarded::summarize_path(tools.path(), None).unwrap();
+        let guarded = [("/g".to_owned(), summary)].into();
+        HostSnapshot { guarded, digests: [("/g".to_owned(), digest.unwrap())].into(), ..HostSnapshot::default() }
+    };
+    let status = tools.path().metadata().unwrap();
+    let summary =
+        format!("folder of 1 entries, 3 bytes, {:o} of {}:{}", status.mode() & 0o7777, status.uid(), status.gid());
+    let released = serde_json::from_value(serde_json::json!({"subjects": {}, "guarded": {"/g": summary}})).unwrap();
+
+    assert_eq!(differences(&released, &snapshot_of_version("1.2")), []);
+    assert_eq!(differences(&released, &snapshot_of_version("1.10")).len(), 1);
+    let found = differences(&snapshot_of_version("1.2"), &snapshot_of_version("1.3"));
+    assert_eq!(lines(&found), ["/g is folder of equal size, but differs; last changed: version"]);
 }
 
 #[test]
