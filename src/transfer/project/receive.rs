@@ -104,7 +104,7 @@ pub(crate) fn receive(
                 incoming.write(&file, kind, &mut from).inspect_err(|_| drop(incoming.remove(&file.path)))?;
             }
             Part::Done(done) if done.repositories.iter().all(|path| path.is_empty() || is_below(path)) => {
-                incoming.date_shared_sources(location)?;
+                incoming.date_shared_sources(location, report)?;
                 return incoming.restore_order(&ranks).map(|()| done);
             }
             _ => return Err(protocol_error("received an unexpected message")),
@@ -262,8 +262,8 @@ impl IncomingProject {
     }
 
     /// Makes each file newer than anything in `~/.cache` that was built from another checkout's version of it.
-    fn date_shared_sources(&mut self, location: &ProjectLocation) -> io::Result<()> {
-        for (path, earliest) in shared_sources::record(location, &self.files, self.time) {
+    fn date_shared_sources(&mut self, location: &ProjectLocation, report: &mut Report) -> io::Result<()> {
+        for (path, earliest) in shared_sources::record(location, &self.files, self.time, report) {
             if self.files[&path].modified(&mut self.tree, &path).is_some_and(|time| time < earliest) {
                 self.touch(&path, earliest)?;
             }

@@ -4,10 +4,12 @@
 //! there is only right for the current sources if every source that has changed since its build is newer than it. This
 //! module therefore records when each path last got other contents, whichever checkout sent them.
 
-use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fs, io};
 
 use remuda_daemon::atomic_file::folder_of;
+
+use crate::Report;
 
 use super::ProjectLocation;
 use super::files::{is_in_git_directory, read_if_regular, replace};
@@ -23,7 +25,12 @@ type Record<'a> = Vec<(&'a [u8], ContentHash, SystemTime)>;
 
 /// Records the `files` of a sync that began at `now`, and returns the earliest time that each may have. Files that may
 /// have any time are left out.
-pub(super) fn record(location: &ProjectLocation, files: &HashedFiles, now: SystemTime) -> Vec<(Vec<u8>, SystemTime)> {
+pub(super) fn record(
+    location: &ProjectLocation,
+    files: &HashedFiles,
+    now: SystemTime,
+    report: &mut Report,
+) -> Vec<(Vec<u8>, SystemTime)> {
     let bytes = read_if_regular(&location.shared_sources, u64::MAX);
     let before: Record<'_> = postcard::from_bytes(&bytes).unwrap_or_default();
 
@@ -39,8 +46,14 @@ pub(super) fn record(location: &ProjectLocation, files: &HashedFiles, now: Syste
     let after: Record<'_> = sources.collect();
 
     if after != before {
-        // Ignore errors, as for the index. A job can make this directory unusable, which must not fail later jobs.
-        let _ = postcard::to_allocvec(&after).map(|bytes| replace(&location.shared_sources, &bytes));
+        // A job can make this directory unusable, which must not fail later jobs.
+        let encoded = postcard::to_allocvec(&after).map_err(io::Error::other);
+        if let Err(error) = encoded.and_then(|bytes| replace(&location.shared_sources, &bytes))
+            && may_hold_products(location)
+        {
+            let risk = "a build in this cache may use another checkout's products; run once with --no-cache";
+            report.warn(&location.shared_sources, format_args!("cannot be saved ({error}), so {risk}"));
+        }
     }
     after.into_iter().filter(|(.., time)| *time > UNIX_EPOCH).map(|(path, _, time)| (path.to_vec(), time)).collect()
 }
@@ -57,23 +70,44 @@ fn may_hold_products(location: &ProjectLocation) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+    use std::sync::mpsc;
+
     use super::*;
     use crate::project::index::FileHashEntry;
+
+    fn location_in(cache: &Path) -> ProjectLocation {
+        let shared_sources = cache.join("remuda.sources");
+        ProjectLocation { folder: ".".into(), list: cache.join("remuda/project"), shared_sources, lease: 1 }
+    }
+
+    #[test]
+    fn unwritable_record_is_reported_if_the_cache_may_hold_products() {
+        let cache = tempfile::tempdir().unwrap();
+        let location = location_in(cache.path());
+        fs::create_dir(&location.shared_sources).unwrap();
+        let files = [(b"a".to_vec(), FileHashEntry { hash: [1; 16], stamp: None })].into();
+        let (sender, warnings) = mpsc::channel();
+        let mut report = Report::new(move |line| sender.send(line).unwrap());
+
+        record(&location, &files, SystemTime::now(), &mut report);
+        assert_eq!(warnings.try_recv().ok(), None);
+
+        fs::create_dir(cache.path().join("build")).unwrap();
+        record(&location, &files, SystemTime::now(), &mut report);
+        assert!(warnings.try_recv().unwrap().contains("may use another checkout's products"));
+    }
 
     #[test]
     fn only_added_and_changed_sources_get_a_new_time() {
         let cache = tempfile::tempdir().unwrap();
         fs::create_dir(cache.path().join("build")).unwrap();
-        let location = ProjectLocation {
-            folder: ".".into(),
-            list: cache.path().join("remuda/project"),
-            shared_sources: cache.path().join("remuda.sources"),
-            lease: 1,
-        };
+        let location = location_in(cache.path());
         let now = SystemTime::now();
         let sync = |files: &[(u8, u8)]| {
             let entry = |hash| FileHashEntry { hash: [hash; 16], stamp: None };
-            record(&location, &files.iter().map(|&(name, hash)| (vec![name], entry(hash))).collect(), now)
+            let files = files.iter().map(|&(name, hash)| (vec![name], entry(hash))).collect();
+            record(&location, &files, now, &mut Report::new(drop))
         };
 
         assert_eq!(sync(&[(b'a', 1), (b'b', 1), (b'c', 1), (b'e', 1)]), []);
