@@ -8,6 +8,7 @@
 //! | tokens, revisions, terms, etags | raised above any value that the old cluster can have used |
 //! | log time | advanced past the window of any earlier request |
 //! | deadlines | shifted to keep their remaining time |
+//! | accounts | expire at their original times, except those of agents, which keep their remaining time |
 //! | ages of jobs, workers and managed hosts | increased by the time that has passed (`ages.rs`) |
 //! | leases | kept until the worker's agent reports whether they are still current (`registration.rs`) |
 //! | other workers | Lost, and therefore cleaned before they are offered |
@@ -97,6 +98,7 @@ impl NewCluster {
         // Ignore the refusal if the old cluster already had this feature level.
         drop(entry.raise_feature_level(limits::FEATURE_LEVEL));
         entry.postpone_deadlines(shift);
+        entry.postpone_account_expiries(shift, skipped);
         entry.exclude_from_ages(skipped);
         entry.suspend_fleets();
         entry.end_all_sessions();
@@ -198,14 +200,29 @@ impl Entry<'_> {
         for worker in workers {
             self.state.change_worker(&worker, |worker| postpone_worker_deadlines(worker, now, shift));
         }
-        let ends = |(id, account): (&AccountId, &Account)| Some((id.clone(), account.expires_at? + shift));
-        let accounts: Vec<(AccountId, LogTime)> = self.state.accounts.iter().filter_map(ends).collect();
+
+        // Nobody could fetch a job's results while the cluster was down.
+        let hosts: Vec<_> = self.state.host_statuses.iter().map(|(id, _)| id.clone()).collect();
+        for host in hosts {
+            self.state.change_host_status(&host, |status| {
+                let times = status.unread_results.values_mut().chain(&mut status.last_read_at);
+                times.for_each(|at| *at = *at + shift);
+            });
+        }
+    }
+
+    /// Adjusts the expiry of accounts after log time has advanced by `shift`, of which `skipped` has not really passed.
+    /// An agent's account expires only because the agent is absent, so the outage does not count against it.
+    fn postpone_account_expiries(&mut self, shift: Millis, skipped: Millis) {
+        let expiry = |(id, account): (&AccountId, &Account)| Some((id.clone(), account.expires_at?));
+        let accounts: Vec<(AccountId, LogTime)> = self.state.accounts.iter().filter_map(expiry).collect();
         for (account, expires_at) in accounts {
-            self.state.set_account_expiry(&account, Some(expires_at));
+            let delay = if account.agent().is_some() { shift } else { skipped };
+            self.state.set_account_expiry(&account, Some(expires_at + delay));
             // A repeated creation is recognized by the lifetime, which is the distance between these two times.
             let created_at =
                 &mut self.state.accounts.edit(&account).expect("the key was just listed from this table").made.at;
-            *created_at = *created_at + shift;
+            *created_at = *created_at + delay;
         }
     }
 }

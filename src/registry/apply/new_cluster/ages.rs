@@ -1,7 +1,7 @@
-//! Keeps the log time that a restore skips out of the ages of jobs, workers and managed hosts.
+//! Keeps the log time that a restore skips out of the ages of jobs, workers, managed hosts and blocks.
 //!
 //! A restore advances log time by more than the time that has passed, so that every earlier request is too old. The
-//! recorded start times move forward by that surplus. Past failures and the history do not, so they expire sooner.
+//! recorded start times move forward by that surplus. Counted failures and the history do not, so they expire sooner.
 
 use crate::apply::entry::Entry;
 use crate::id::WorkerId;
@@ -9,7 +9,7 @@ use crate::model::worker::{Worker, WorkerState};
 use crate::time::{LogTime, Millis};
 
 impl Entry<'_> {
-    /// Moves the start times of all jobs, workers and managed hosts forward by `skipped`.
+    /// Moves the start times of all jobs, workers, managed hosts, blocked keys and open breakers forward by `skipped`.
     pub(super) fn exclude_from_ages(&mut self, skipped: Millis) {
         let workers: Vec<WorkerId> = self.state.workers.iter().map(|(id, _)| id.clone()).collect();
         for id in workers {
@@ -22,6 +22,18 @@ impl Entry<'_> {
                 shift([&mut host.since, &mut host.added_at], skipped);
                 shift(&mut host.silent_since, skipped);
             });
+        }
+
+        let keys: Vec<_> = self.state.job_keys.iter().map(|(id, _)| id.clone()).collect();
+        for id in keys {
+            let key = self.state.job_keys.edit(&id).expect("the key was just listed from this table");
+            shift(&mut key.blocked, skipped);
+        }
+
+        let pools: Vec<_> = self.state.pools.iter().map(|(id, _)| id.clone()).collect();
+        for id in pools {
+            let pool = self.state.pools.edit(&id).expect("the key was just listed from this table");
+            shift(pool.breakers.values_mut().flat_map(|breaker| &mut breaker.open_since), skipped);
         }
     }
 }

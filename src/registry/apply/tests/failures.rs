@@ -144,3 +144,14 @@ fn all_invalid_fault_rules_are_reported() {
     let fields = ["job_key", "job_key_workers", "worker_jobs", "window", "exit_codes"];
     assert_eq!(named, fields.map(|field| format!("faults.{field}")));
 }
+
+#[test]
+fn restore_keeps_the_time_at_which_a_key_was_blocked() {
+    let mut group = group(1);
+    dirty_worker(&mut group, "bad");
+
+    group.restore();
+
+    let blocked_at = group.state.job_key(&("ci".into(), "bad".into())).unwrap().blocked.unwrap();
+    assert_eq!(group.state.log_time().since(blocked_at), super::new_cluster::BACKUP_AGE);
+}

@@ -471,6 +471,21 @@ fn a_drain_that_keeps_results_waits_for_the_agents_report_and_then_for_the_reade
 }
 
 #[test]
+fn unread_results_keep_their_remaining_time_after_a_restore() {
+    let mut group = managed_pool(1);
+    let host = group.running_host();
+    let epoch = group.lease("w1", &[]).unwrap();
+    group.finish_job("w1", JobOutcome::Success);
+    group.manage(HostAction::ReportResults { host: host.clone(), unread: [epoch].into() }).unwrap();
+    let time_left = |group: &Group| group.usage(&host).results_kept_until.unwrap().since(group.state.log_time());
+    let before = time_left(&group);
+
+    group.restore();
+
+    assert_eq!(time_left(&group), before);
+}
+
+#[test]
 fn a_pool_without_a_controller_is_reported() {
     let mut group = managed_pool(1);
     for _ in 0..2 {

@@ -11,7 +11,7 @@ use crate::model::worker::{Cause, TargetState, WorkerState};
 use crate::refusal::RefusalCode;
 
 /// The time between the backup and its restore.
-const BACKUP_AGE: Millis = Millis::hours(2);
+pub(super) const BACKUP_AGE: Millis = Millis::hours(2);
 
 fn new_cluster(state: &State, wall_ms: u64) -> NewCluster {
     let revision = state.revision();
@@ -188,18 +188,20 @@ fn two_restores_of_one_backup_share_no_token_revision_term_or_etag() {
 }
 
 #[test]
-fn restore_preserves_remaining_account_lifetime() {
+fn time_before_a_restore_counts_against_tokens_but_not_against_absent_agents() {
     let mut group = group(&["w1"]);
     group.ok(Command::RaiseFeatureLevel { level: limits::FEATURE_LEVEL });
-    let Command::CreateAccount(new) = create("bot", Role::Client) else { panic!("expected an account to be created") };
-    group.ok(Command::CreateAccount(Box::new(NewAccount { lifetime: Some(Millis::mins(30)), ..*new })));
-    let left = |group: &Group| {
-        let account = group.state.account(&"bot".into()).unwrap();
-        account.expires_at.unwrap().since(group.state.log_time())
-    };
-    let before = left(&group);
+    for (name, lifetime) in [("guest", Millis::mins(30)), ("bot", BACKUP_AGE.plus(Millis::mins(1)))] {
+        let Command::CreateAccount(new) = create(name, Role::Client) else { panic!("expected a new account") };
+        group.ok(Command::CreateAccount(Box::new(NewAccount { lifetime: Some(lifetime), ..*new })));
+    }
+    group.ok(create("agents/absent", Role::Agent));
+
     group.restore();
-    assert_eq!(left(&group), before);
+
+    let now = group.state.log_time();
+    let left = ["guest", "bot", "agents/absent"].map(|name| group.state.account(&name.into()).unwrap().expires_at);
+    assert_eq!(left.map(|at| at.unwrap().since(now)), [Millis(0), Millis::mins(1), limits::AGENT_ACCOUNT_KEPT]);
 }
 
 #[test]
