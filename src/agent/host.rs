@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 use crate::os::cgroup::Cgroup;
 use crate::os::mounts::Stacks;
 use crate::os::{cgroup, record, subreaper};
+use crate::residue::DueRechecks;
 use crate::sandbox::{JobDefaults, Launcher, WorkerMetadata};
 
 pub(crate) mod archive;
@@ -100,6 +101,7 @@ pub struct Host {
     /// The round-trip time and clock skew to the replicas, estimated from heartbeats.
     distance: Arc<Distance>,
     archive: Archive,
+    due_rechecks: DueRechecks,
 }
 
 /// The contents of `host.json`, which must stay the same across restarts.
@@ -160,6 +162,7 @@ impl Host {
             served_workers: Mutex::default(),
             enforcement,
             distance: Arc::default(),
+            due_rechecks: DueRechecks::default(),
         };
         host.record_operator_mounts(&host.state.join("workers"))?;
         Ok(Arc::new(host))
@@ -226,6 +229,11 @@ impl Host {
             }
         }
         let _ = fs::remove_dir(groups);
+    }
+
+    /// Returns the workers whose guarded paths must be compared again.
+    pub(crate) fn due_rechecks(&self) -> &DueRechecks {
+        &self.due_rechecks
     }
 
     /// Returns the agent's state directory.

@@ -17,6 +17,7 @@ mod guarded;
 pub(crate) mod installed;
 pub(crate) mod ipc_objects;
 pub(crate) mod listeners;
+mod rechecks;
 pub(crate) mod reported;
 mod shared_directories;
 mod snapshot;
@@ -24,4 +25,5 @@ mod timers;
 mod unit_files;
 mod units;
 
+pub(crate) use rechecks::DueRechecks;
 pub(crate) use snapshot::SnapshotScope;

@@ -377,8 +377,12 @@ impl BlockingStep {
         for other in found.others {
             tally.evidence.note("others-at-work", other);
         }
-        for (directory, files) in snapshot.partly_read_directories() {
-            tally.evidence.note("size-only", format!("{files} of the files in {directory}"));
+        for (directory, digest) in snapshot.directory_digests() {
+            match digest.unread_files {
+                Some(0) => {}
+                Some(files) => tally.evidence.note("size-only", format!("{files} of the files in {directory}")),
+                None => tally.evidence.note("not-compared", format!("{directory} has too many entries")),
+            }
         }
         Ok(())
     }

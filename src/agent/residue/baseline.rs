@@ -36,7 +36,7 @@ use crate::os::process::Process;
 use crate::os::{mounts, record};
 use crate::processes::ProcessSearchScope;
 use crate::residue::attribution::ChangeAttribution;
-use crate::residue::snapshot::HostSnapshot;
+use crate::residue::snapshot::{HostSnapshot, SnapshotDifference};
 use crate::residue::{SnapshotScope, activity, attribution, daemons, reported};
 
 mod limits {
@@ -334,6 +334,9 @@ pub(crate) fn host_differences_after_retries<E: From<io::Error>>(
         let (found, now) = host_differences(worker_paths, scope)?;
         if found.residue.is_empty() || !should_retry()? {
             reported::record_reported_leftovers(worker_paths, &found.residue)?;
+            if found.residue.iter().any(SnapshotDifference::is_guarded_path) {
+                worker_paths.host().due_rechecks().add_affected_siblings(worker_paths, &now)?;
+            }
             return Ok((found, now));
         }
     }

@@ -23,7 +23,7 @@ use rustix::fs::OFlags;
 
 use crate::sandbox::user_names;
 
-pub(super) use directory::DirectoryDigest;
+pub(crate) use directory::DirectoryDigest;
 
 mod limits {
     /// The largest file that is hashed, which takes about a second on a slow disk. Larger files are compared by size
@@ -48,7 +48,10 @@ pub(super) fn summarize_path(
 
     let kind = status.file_type();
     let (what, digest) = match () {
-        () if kind.is_dir() => directory::summarize(path, earlier, SystemTime::now()).map_err(with_path)?,
+        () if kind.is_dir() => {
+            let (text, digest) = directory::summarize(path, earlier, SystemTime::now()).map_err(with_path)?;
+            (text, Some(digest))
+        }
         () if kind.is_file() => (summarize_file(path, status.size()).map_err(with_path)?, None),
         () if kind.is_symlink() => {
             (format!("link to {}", fs::read_link(path)?.as_os_str().as_bytes().escape_ascii()), None)

@@ -150,6 +150,11 @@ impl SnapshotDifference {
         self.subject == SYSTEMD_UNITS_CATEGORY
     }
 
+    /// Returns `true` if the item is a path that jobs must not change.
+    pub(super) fn is_guarded_path(&self) -> bool {
+        self.subject == GUARDED_PATHS_CATEGORY
+    }
+
     /// Returns `true` if someone other than the job may legitimately have made this change. That never applies to the
     /// paths that a pool forbids jobs to change, or to its limit on disk growth.
     pub(super) fn may_be_caused_by_others(&self) -> bool {
@@ -229,6 +234,9 @@ impl HostSnapshot {
                 let (summary, digest) = guarded::summarize_path(path, earlier.and_then(|it| it.digests.get(&name)))?;
                 snapshot.digests.extend(digest.map(|digest| (name.clone(), digest)));
                 snapshot.guarded.insert(name, summary);
+            }
+            if !snapshot.digests.is_empty() {
+                snapshot.guarded.insert(DIGESTS_MARKER.to_owned(), String::new());
             }
 
             // The holder of a lease-only worker does not use the agent's disk.
@@ -347,10 +355,8 @@ impl HostSnapshot {
             found.extend(gone.map(|thing| SnapshotDifference::new(category, format!("{thing}{REMOVED_ITEM_SUFFIX}"))));
         }
 
-        for path in self.guarded.keys() {
-            let change = before.and_then(|before| self.describe_guarded_change(path, before));
-            found.extend(change.map(|change| SnapshotDifference::new(GUARDED_PATHS_CATEGORY, change)));
-        }
+        let changes = before.into_iter().flat_map(|before| self.guarded_changes(before));
+        found.extend(changes.map(|change| SnapshotDifference::new(GUARDED_PATHS_CATEGORY, change)));
 
         if let (Some(now), Some(then)) = (self.room, before.and_then(|before| before.room)) {
             found.extend(
@@ -367,7 +373,11 @@ impl HostSnapshot {
         found
     }
 
-    /// Describes how a guarded path has changed since `before`. Returns `None` if it has not, or was not guarded then.
+    /// Describes each path that is guarded in both snapshots and has changed since `before`.
+    pub(super) fn guarded_changes(&self, before: &Self) -> impl Iterator<Item = String> {
+        self.guarded.keys().filter_map(|path| self.describe_guarded_change(path, before))
+    }
+
     fn describe_guarded_change(&self, path: &str, before: &Self) -> Option<String> {
         let (is, was) = (self.guarded.get(path)?, before.guarded.get(path)?);
         if is != was {
@@ -380,11 +390,20 @@ impl HostSnapshot {
             .then(|| format!("{path} is folder of equal size, but differs; last changed: {entry}"))
     }
 
-    /// Returns the guarded directories in which some files were not read, each with the number of those files.
-    pub(crate) fn partly_read_directories(&self) -> impl Iterator<Item = (&String, u64)> {
-        self.digests.iter().map(|(path, digest)| (path, digest.unread_files)).filter(|(_, files)| *files > 0)
+    /// Returns `true` if the snapshot has a guarded directory without a digest, as those of earlier releases do.
+    pub(super) fn lacks_digests(&self) -> bool {
+        self.digests.is_empty() && self.guarded.values().any(|summary| summary.starts_with("folder of "))
+    }
+
+    /// Returns the digest of each guarded directory, with its path.
+    pub(crate) fn directory_digests(&self) -> impl Iterator<Item = (&String, &DirectoryDigest)> {
+        self.digests.iter()
     }
 }
+
+/// An entry among the guarded paths that marks a snapshot with digests. An earlier release ignores the digests, but this
+/// entry makes it rewrite the baseline without them, so that they cannot become outdated during a rollback.
+const DIGESTS_MARKER: &str = "digests";
 
 /// The suffix added to the description of an item that has disappeared.
 const REMOVED_ITEM_SUFFIX: &str = " is gone";

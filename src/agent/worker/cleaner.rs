@@ -61,7 +61,8 @@ pub trait Cleaner: Send + Sync + 'static {
     }
 
     /// Returns the workers whose root file system for the next job is broken or outdated. It is outdated if the host's
-    /// template for it has changed since the worker's last cleaning report.
+    /// template for it has changed since the worker's last cleaning report. Also returns the workers whose guarded paths
+    /// must be compared again.
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
@@ -124,6 +125,8 @@ impl Cleaner for HostCleaner {
         assigned: &CleaningRun,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>> {
+        self.host.due_rechecks().remove(worker);
+
         let roots = self.host.roots(worker);
         let worker = worker.to_owned();
         let plan = Arc::clone(&assigned.plan);
@@ -235,7 +238,7 @@ impl Cleaner for HostCleaner {
     }
 
     fn outdated(&self) -> Vec<String> {
-        self.templates.outdated()
+        [self.templates.outdated(), self.host.due_rechecks().workers()].concat()
     }
 
     fn unread_results(&self) -> Vec<u64> {
@@ -254,6 +257,13 @@ impl Cleaner for HostCleaner {
     }
 
     fn passed(&self, worker: &str, token: u64) {
+        // A worker that stays in service while its agent is upgraded has the baseline of the earlier release.
+        let is_first_report = !self.passed.lock().contains_key(worker);
+        let check_digests = |roots| self.host.due_rechecks().add_if_digests_are_missing(&roots);
+        if is_first_report && let Err(error) = self.host.roots(worker).and_then(check_digests) {
+            tracing::warn!(worker, %error, "cannot read the worker's baseline");
+        }
+
         let mut passed = self.passed.lock();
         let known = passed.entry(worker.to_owned()).or_default();
         *known = token.max(*known);

@@ -218,7 +218,7 @@ impl AgentService {
     }
 
     /// Builds the commands that clean and health-check Available workers again at their agent's request. An agent asks
-    /// for this in its heartbeat if the root file system for jobs has changed since a worker was last cleaned.
+    /// for this in its heartbeat if the root for jobs or a guarded path has changed since a worker was last cleaned.
     fn recheck_proposals(&self, heartbeat: &Heartbeat) -> Vec<Proposal> {
         if heartbeat.recheck.is_empty() {
             return Vec::new();

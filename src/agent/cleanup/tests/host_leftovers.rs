@@ -177,6 +177,12 @@ async fn receipt_reports_guarded_files_that_were_not_read() {
     let result = step(&receipt, "baseline");
     let expected = format!("size-only=1 [1 of the files in {}]", images.display());
     assert_eq!((result.outcome(), &result.evidence), (Outcome::Done, &expected));
+
+    // Unit tests have a lower limit on the number of entries.
+    (0..6_000).for_each(|number| fs::write(images.join(number.to_string()), "").unwrap());
+    let receipt = clean(&bench, 2, &plan_guarding(images.to_str().unwrap())).await;
+    let evidence = &step(&receipt, "baseline").evidence;
+    assert!(evidence.contains(&format!("not-compared=1 [{} has too many entries]", images.display())), "{evidence}");
 }
 
 #[tokio::test]

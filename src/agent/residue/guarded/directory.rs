@@ -1,7 +1,8 @@
 //! Summarizes a guarded directory with everything below it.
 //!
-//! The digest covers each entry's path, type, mode and owner, the targets of symlinks, and the sizes and contents of
+//! The digest covers each entry's path, type and mode, the targets of symlinks, and the owners, sizes and contents of
 //! files. It does not cover times or inode numbers, so a directory that an operator has restored has its old digest.
+//! Nor does it cover the owners of subdirectories, because the agent lends those in `cleaning.folders` to its jobs.
 //!
 //! # Invariants
 //!
@@ -25,7 +26,7 @@ use crate::sandbox::user_names;
 mod limits {
     /// The maximum number of entries counted in a directory, which takes a few seconds on a slow disk. A larger
     /// directory is only recorded as too large.
-    pub(super) const MAX_COUNTED_ENTRIES: u64 = 200_000;
+    pub(super) const MAX_COUNTED_ENTRIES: u64 = if cfg!(test) { 6_000 } else { 200_000 };
     /// The maximum number of a directory's files that are read, starting with the smallest.
     pub(super) const MAX_READ_FILES: usize = 5_000;
     /// The maximum total size of a directory's files that are read.
@@ -35,12 +36,13 @@ mod limits {
 }
 
 /// The digest of everything below a directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DirectoryDigest {
     /// The hash of the entries and their contents.
     pub(crate) hash: String,
-    /// The number of files whose contents the hash does not cover, because of a limit or their permissions.
-    pub(crate) unread_files: u64,
+    /// The number of files whose contents the hash does not cover, because of a limit or their permissions. It is
+    /// `None` if the directory has too many entries to be compared at all.
+    pub(crate) unread_files: Option<u64>,
     /// The relative path of the entry with the newest status change time.
     pub(crate) last_changed: String,
     /// A hash of the entries with their inode numbers and status change times. The files are not read again while it
@@ -63,21 +65,24 @@ struct Listing {
     last_change: ((i64, i64), PathBuf),
 }
 
-/// Returns the directory's number of entries and total size as text, and its digest unless it has too many entries.
+/// Returns the directory's number of entries and total size as text, and its digest.
 /// `earlier` is returned as the digest if no entry has been touched since.
 pub(super) fn summarize(
     directory: &Path,
     earlier: Option<&DirectoryDigest>,
     now: SystemTime,
-) -> io::Result<(String, Option<DirectoryDigest>)> {
+) -> io::Result<(String, DirectoryDigest)> {
     let Some(listing) = Listing::read(directory)? else {
-        return Ok((format!("folder of more than {} entries", limits::MAX_COUNTED_ENTRIES), None));
+        return Ok((
+            format!("folder of more than {} entries", limits::MAX_COUNTED_ENTRIES),
+            DirectoryDigest::default(),
+        ));
     };
     let text = format!("folder of {} entries, {} bytes", listing.entries, listing.bytes);
 
     let stamp = format!("{:032x}", listing.stamp);
     if let Some(earlier) = earlier.filter(|earlier| earlier.stamp.as_ref() == Some(&stamp)) {
-        return Ok((text, Some(earlier.clone())));
+        return Ok((text, earlier.clone()));
     }
 
     let (contents, read_files) = listing.hash_smallest_files(directory)?;
@@ -86,11 +91,11 @@ pub(super) fn summarize(
     let is_settled = changed_at.unsigned_abs() + limits::CTIME_RESOLUTION_SECONDS < now;
     let digest = DirectoryDigest {
         hash: format!("{:032x}", listing.hash.wrapping_add(contents)),
-        unread_files: listing.nonempty_files - read_files,
+        unread_files: Some(listing.nonempty_files - read_files),
         last_changed: last_changed.as_os_str().as_bytes().escape_ascii().to_string(),
         stamp: is_settled.then_some(stamp),
     };
-    Ok((text, Some(digest)))
+    Ok((text, digest))
 }
 
 impl Listing {
@@ -132,9 +137,10 @@ impl Listing {
             status.size()
         };
         let target = if status.is_symlink() { if_present(fs::read_link(path))? } else { None };
-
-        let numbers = [size, status.rdev(), status.mode().into(), status.uid().into(), status.gid().into()];
         let target = target.unwrap_or_default();
+        let (uid, gid) = if status.is_dir() { (0, 0) } else { (status.uid(), status.gid()) };
+
+        let numbers = [size, status.rdev(), status.mode().into(), uid.into(), gid.into()];
         let hash = hash_entry(name, &[numbers.map(u64::to_le_bytes).as_flattened(), target.as_os_str().as_bytes()]);
         let times = [status.ctime(), status.ctime_nsec()].map(i64::to_le_bytes);
         let stamp = hash_entry(name, &[&hash.to_le_bytes(), &status.ino().to_le_bytes(), times.as_flattened()]);
@@ -198,14 +204,14 @@ fn hash_entry(name: &Path, facts: &[&[u8]]) -> u128 {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::os::unix::fs::{PermissionsExt, chown, symlink};
     use std::time::Duration;
 
     use super::*;
-    use crate::host::fixtures::wait_until;
+    use crate::host::fixtures::{skip, wait_until};
 
     fn digest(directory: &Path, earlier: Option<&DirectoryDigest>, now: SystemTime) -> DirectoryDigest {
-        summarize(directory, earlier, now).unwrap().1.unwrap()
+        summarize(directory, earlier, now).unwrap().1
     }
 
     fn tools() -> tempfile::TempDir {
@@ -239,6 +245,20 @@ mod tests {
             change(tools.path()).unwrap();
             assert_ne!(digest(tools.path(), Some(&before), now).hash, before.hash, "change {number}");
         }
+    }
+
+    #[test]
+    fn only_the_owners_of_files_are_compared() {
+        let tools = tools();
+        let hash = || digest(tools.path(), None, SystemTime::now()).hash;
+        let before = hash();
+        if chown(tools.path().join("bin"), Some(70_000), None).is_err() {
+            return skip("only root can change a file's owner");
+        }
+        assert_eq!(hash(), before);
+
+        chown(tools.path().join("bin/a"), Some(70_000), None).unwrap();
+        assert_ne!(hash(), before);
     }
 
     #[tokio::test]
@@ -276,7 +296,7 @@ mod tests {
         }
         let now = SystemTime::now();
         let before = digest(tools.path(), None, now);
-        assert_eq!(before.unread_files, 2);
+        assert_eq!(before.unread_files, Some(2));
 
         fs::write(tools.path().join("bin/b"), "TWO").unwrap();
         assert_ne!(digest(tools.path(), None, now).hash, before.hash);
