@@ -38,7 +38,6 @@ use serde::{Deserialize, Serialize};
 use crate::os::cgroup::Cgroup;
 use crate::os::mounts::Stacks;
 use crate::os::{cgroup, record, subreaper};
-use crate::residue::DueRechecks;
 use crate::sandbox::{JobDefaults, Launcher, WorkerMetadata};
 
 pub(crate) mod archive;
@@ -46,6 +45,7 @@ pub mod capability;
 mod covering_mounts;
 mod detection;
 mod distance;
+mod due_rechecks;
 mod id_ranges;
 pub(crate) mod job_access;
 pub mod oom;
@@ -101,7 +101,7 @@ pub struct Host {
     /// The round-trip time and clock skew to the replicas, estimated from heartbeats.
     distance: Arc<Distance>,
     archive: Archive,
-    due_rechecks: DueRechecks,
+    due_rechecks: due_rechecks::DueRechecks,
 }
 
 /// The contents of `host.json`, which must stay the same across restarts.
@@ -162,7 +162,7 @@ impl Host {
             served_workers: Mutex::default(),
             enforcement,
             distance: Arc::default(),
-            due_rechecks: DueRechecks::default(),
+            due_rechecks: due_rechecks::DueRechecks::default(),
         };
         host.record_operator_mounts(&host.state.join("workers"))?;
         Ok(Arc::new(host))
@@ -232,7 +232,7 @@ impl Host {
     }
 
     /// Returns the workers whose guarded paths must be compared again.
-    pub(crate) fn due_rechecks(&self) -> &DueRechecks {
+    pub(crate) fn due_rechecks(&self) -> &due_rechecks::DueRechecks {
         &self.due_rechecks
     }
 

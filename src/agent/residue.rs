@@ -17,7 +17,7 @@ mod guarded;
 pub(crate) mod installed;
 pub(crate) mod ipc_objects;
 pub(crate) mod listeners;
-mod rechecks;
+pub(crate) mod rechecks;
 pub(crate) mod reported;
 mod shared_directories;
 mod snapshot;
@@ -25,5 +25,4 @@ mod timers;
 mod unit_files;
 mod units;
 
-pub(crate) use rechecks::DueRechecks;
 pub(crate) use snapshot::SnapshotScope;

@@ -37,7 +37,7 @@ use crate::os::{mounts, record};
 use crate::processes::ProcessSearchScope;
 use crate::residue::attribution::ChangeAttribution;
 use crate::residue::snapshot::{HostSnapshot, SnapshotDifference};
-use crate::residue::{SnapshotScope, activity, attribution, daemons, reported};
+use crate::residue::{SnapshotScope, activity, attribution, daemons, rechecks, reported};
 
 mod limits {
     /// The maximum number of entry names recorded per directory. A larger directory, such as a cache filled by a hook,
@@ -335,7 +335,7 @@ pub(crate) fn host_differences_after_retries<E: From<io::Error>>(
         if found.residue.is_empty() || !should_retry()? {
             reported::record_reported_leftovers(worker_paths, &found.residue)?;
             if found.residue.iter().any(SnapshotDifference::is_guarded_path) {
-                worker_paths.host().due_rechecks().add_affected_siblings(worker_paths, &now)?;
+                rechecks::request_for_affected_siblings(worker_paths, &now)?;
             }
             return Ok((found, now));
         }

@@ -401,8 +401,8 @@ impl HostSnapshot {
     }
 }
 
-/// An entry among the guarded paths that marks a snapshot with digests. An earlier release ignores the digests, but this
-/// entry makes it rewrite the baseline without them, so that they cannot become outdated during a rollback.
+/// An entry among the guarded paths that marks a snapshot with digests. An earlier release ignores the digests, but
+/// this entry makes it rewrite the baseline without them, so that they cannot become outdated during a rollback.
 const DIGESTS_MARKER: &str = "digests";
 
 /// The suffix added to the description of an item that has disappeared.

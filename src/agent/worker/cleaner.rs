@@ -19,7 +19,7 @@ use crate::cleanup::background_deletion;
 use crate::cleanup::caches::CacheTrimmer;
 use crate::host::{Host, WorkerPaths, oom};
 use crate::processes::{Target, spawn_blocking_in_span};
-use crate::residue::baseline;
+use crate::residue::{baseline, rechecks};
 use crate::rootfs::{TemplateManager, lease};
 use crate::sandbox::RootSpec;
 use crate::worker::external_jobs;
@@ -61,8 +61,8 @@ pub trait Cleaner: Send + Sync + 'static {
     }
 
     /// Returns the workers whose root file system for the next job is broken or outdated. It is outdated if the host's
-    /// template for it has changed since the worker's last cleaning report. Also returns the workers whose guarded paths
-    /// must be compared again.
+    /// template for it has changed since the worker's last cleaning report. Also returns the workers whose guarded
+    /// paths must be compared again.
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
@@ -259,7 +259,7 @@ impl Cleaner for HostCleaner {
     fn passed(&self, worker: &str, token: u64) {
         // A worker that stays in service while its agent is upgraded has the baseline of the earlier release.
         let is_first_report = !self.passed.lock().contains_key(worker);
-        let check_digests = |roots| self.host.due_rechecks().add_if_digests_are_missing(&roots);
+        let check_digests = |roots| rechecks::request_if_digests_are_missing(&roots);
         if is_first_report && let Err(error) = self.host.roots(worker).and_then(check_digests) {
             tracing::warn!(worker, %error, "cannot read the worker's baseline");
         }
