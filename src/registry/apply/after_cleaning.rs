@@ -129,8 +129,8 @@ impl Entry<'_> {
                 (Step::Fail, to, Some(audit))
             }
             None | Some((TargetState::Ready, ..)) if excused => {
-                let is_only_this_host = self.state.is_host_at_fault(&id.pool, &reason)
-                    && !self.state.fails_on_most_workers(&id.pool, &reason);
+                let is_only_this_host =
+                    self.state.is_host_at_fault(id, &reason) && !self.state.fails_on_most_workers(&id.pool, &reason);
                 let wait = self.spec(id).maintenance.retry_after;
                 let wait = if is_only_this_host { wait } else { wait.min(limits::OUTAGE_RETRY_INTERVAL) };
                 let retry_at = Some(self.now() + wait);

@@ -25,7 +25,7 @@ impl Entry<'_> {
         self.state.set_failed_check(id, Some(FailedCheck { cause: cause.clone(), at: self.now(), excused: false }));
         let previous_failure = previous.filter(|previous| previous.cause == cause).map(|previous| previous.at);
         let excused =
-            self.state.is_excused(&id.pool, &cause, previous_failure) || self.state.is_host_at_fault(&id.pool, &cause);
+            self.state.is_excused(&id.pool, &cause, previous_failure) || self.state.is_host_at_fault(id, &cause);
         self.state.failed_checks.edit(id).expect("the row was just written").excused = excused;
         excused
     }

@@ -67,6 +67,13 @@ pub struct PlanStep {
     pub parameters: BTreeMap<String, String>,
 }
 
+impl PlanStep {
+    /// Returns the step's list of guarded paths in JSON, or `None` if it guards nothing.
+    fn guarded_paths(&self) -> Option<&String> {
+        self.parameters.get("guarded").filter(|list| *list != "[]")
+    }
+}
+
 /// The action of a cleaning step.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StepKind {
@@ -345,12 +352,13 @@ impl CleaningPlan {
 
     /// Returns `true` if both plans empty the same additional directories and guard the same paths.
     pub(crate) fn has_same_paths(&self, other: &Self) -> bool {
-        self.folders == other.folders && self.guarded_lists().eq(other.guarded_lists())
+        let [mine, theirs] = [self, other].map(|plan| plan.steps.iter().filter_map(PlanStep::guarded_paths));
+        self.folders == other.folders && mine.eq(theirs)
     }
 
-    /// Returns the steps' lists of guarded paths that are not empty, each in JSON.
-    fn guarded_lists(&self) -> impl Iterator<Item = &String> {
-        self.steps.iter().filter_map(|step| step.parameters.get("guarded")).filter(|list| *list != "[]")
+    /// Returns `true` if the step with this name compares guarded paths.
+    pub(crate) fn guards_paths_in(&self, step: &str) -> bool {
+        self.steps.iter().any(|planned| &*planned.name == step && planned.guarded_paths().is_some())
     }
 
     /// Returns `true` if jobs may choose their own container images.

@@ -177,3 +177,30 @@ fn corrected_directory_retries_failed_workers_but_leaves_operator_actions_in_for
     let kinds = ["w0", "w1", "w2"].map(|name| group.kind(name));
     assert_eq!(kinds, [StateKind::Cleaning, StateKind::Maintenance, StateKind::Maintenance]);
 }
+
+#[test]
+fn changed_guarded_path_counts_only_against_a_worker_that_ran_a_job() {
+    let mut group = Group::upgraded(spec_with_baseline_rules(r#"["/opt"]"#, "[]"), 5);
+    for _ in 0..2 {
+        let epoch = group.lease("w0", &[]).unwrap();
+        group.return_worker(&worker("w0"), epoch, JobOutcome::Success).unwrap();
+        group.ok(Command::RecheckWorker { worker: worker("w1"), token: group.row("w1").token });
+        for name in ["w0", "w1"] {
+            while group.kind(name) == StateKind::Cleaning {
+                let mut receipt = group.receipt(name);
+                receipt.steps.last_mut().unwrap().observed = false;
+                group.report_with(name, receipt).unwrap();
+            }
+        }
+
+        // The path is repaired, so every retry passes.
+        group.wait(Millis::mins(1));
+        for name in ["w0", "w1"] {
+            if group.kind(name) == StateKind::Cleaning {
+                group.report(name);
+            }
+        }
+    }
+
+    assert_eq!([group.kind("w0"), group.kind("w1")], [StateKind::Maintenance, StateKind::Available]);
+}

@@ -123,13 +123,20 @@ impl State {
     }
 
     /// Returns `true` if a failure for this cause is the host's and passes by itself, such as a disk that a neighbor
-    /// has filled. It does not count toward the worker's retry limit, probation or flapping.
+    /// has filled. It does not count toward the worker's retry limit, probation or flapping. The same holds for a
+    /// failed comparison of guarded paths if the worker has had no job since it was clean.
     ///
     /// Out-of-memory kills are not among these, because their count stays until an operator resumes the worker.
-    pub(crate) fn is_host_at_fault(&self, pool: &PoolId, cause: &MaintenanceReason) -> bool {
-        let passes_by_itself = cause.class() == ReasonClass::Host && *cause != MaintenanceReason::OomKills;
-        let pool_retries = self.pools.get(pool).is_some_and(|pool| pool.spec.maintenance.retries > 0);
-        passes_by_itself && pool_retries && self.feature_level() >= HOST_THRESHOLDS_LEVEL
+    pub(crate) fn is_host_at_fault(&self, id: &WorkerId, cause: &MaintenanceReason) -> bool {
+        let (Some(pool), Some(worker)) = (self.pools.get(&id.pool), self.workers.get(id)) else { return false };
+        let is_the_hosts = match cause {
+            MaintenanceReason::OomKills => false,
+            MaintenanceReason::CleaningFailed { step } => {
+                pool.spec.plan.guards_paths_in(step) && worker.uncleaned_job().is_none()
+            }
+            _ => cause.class() == ReasonClass::Host,
+        };
+        is_the_hosts && pool.spec.maintenance.retries > 0 && self.feature_level() >= HOST_THRESHOLDS_LEVEL
     }
 
     /// Returns the workers to retry immediately because the pool's current outage explains their failure. Otherwise
