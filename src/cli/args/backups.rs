@@ -76,7 +76,7 @@ pub(crate) struct ReplicaSettingsArgs {
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
     /// Maximum time that can have passed since the last change in the saved data, such as 2h. Only needed if the old
-    /// cluster's clock was wrong
+    /// cluster's clock was wrong. Tokens and invites lose this much of their lifetime
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) lost: Option<Duration>,
 }

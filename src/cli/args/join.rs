@@ -64,7 +64,7 @@ pub(crate) struct JoinArgs {
     #[arg(long, value_name = "FILE", value_parser = value_parsers::path_parser())]
     pub(crate) restore: Option<PathBuf>,
     /// Maximum time that can have passed since the last change in the backup, such as 2h. Only needed if the old
-    /// cluster's clock was wrong
+    /// cluster's clock was wrong. Tokens and invites lose this much of their lifetime
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration, requires = "restore")]
     pub(crate) lost: Option<Duration>,
     /// Keep settings, keys and data in this directory instead of /etc/remuda and /var/lib/remuda. This does not need
