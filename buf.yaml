@@ -19,3 +19,7 @@ breaking:
     FIELD_NO_DELETE:
       - proto/remuda/raft/v1/raft.proto
       - proto/remuda/v1/agent.proto
+      - proto/remuda/v1/cluster.proto
+    # `wait_for_processes` has become optional, so that its default can be true. Its encoding is the same.
+    FIELD_SAME_CARDINALITY:
+      - proto/remuda/v1/pool.proto

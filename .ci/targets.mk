@@ -40,8 +40,6 @@ test-long:
 	.ci/test chaos --minimum-calls
 	packaging/load "$(TARGET)/debug" 1 >/dev/null
 	REMUDA_SEEDS=500 REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/results/test
-	REMUDA_SCHEDULER_JOBS=200 REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" \
-	  src/clients/python/test tests/test_own_scheduler.py
 	for route in direct passthrough terminating forwarded proxy; do \
 	  REMUDA_TEST_EXECUTABLE="$$(realpath "$(TARGET)")/debug/remuda" tests/relay/test --route $$route || exit; done
 	$(MAKE) --keep-going test-clusters test-runners test-cleanup test-console

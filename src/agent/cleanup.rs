@@ -50,6 +50,7 @@ pub(crate) mod background_deletion;
 pub(crate) mod caches;
 mod directory_stack;
 mod files;
+mod folder_aside;
 mod ipc;
 mod marker;
 mod outside_processes;
@@ -63,6 +64,7 @@ mod unmount;
 mod walk;
 
 pub(crate) use marker::discard_unfit_declarations;
+pub(crate) use outside_processes::wait_for_outside_processes;
 
 /// The version of the format of receipts, which report the results of a cleaning run.
 const RECEIPT_VERSION: u32 = 1;

@@ -25,11 +25,13 @@ use remuda_transport::Protocol;
 use remuda_wire::convert::agent::{COMMANDS_CAPABILITY, MEASURE_HOST_CAPABILITY};
 use remuda_wire::execution_endpoint::CALLBACK_CAPABILITY;
 use remuda_wire::v1;
+use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::{AgentConfig, CgroupMode, OnStop, WorkerConfig};
+use crate::directories::lease_folders;
 use crate::host::capability::Switches;
 use crate::host::{Host, LeasePaths};
 use crate::metrics;
@@ -147,6 +149,11 @@ impl Agent {
         let removed = finish::removed_workers(&state_dir, &records)?;
 
         let active = records.iter().filter(|(_, record)| record.facts.retired.is_none());
+        for (name, record) in active.clone() {
+            // The worker's next cleaning reports any error.
+            let paths = host.roots(&format!("pools/{}/workers/{name}", record.pool));
+            let _ = paths.and_then(|paths| lease_folders::claim_recorded(&paths));
+        }
         let slots = CleaningSlots::new(config.max_parallel_cleans as usize, active.map(|(_, it)| it.pool.as_str()));
         let context = Arc::new(AgentContext {
             link: create_cluster_link(config, &identity)?,
@@ -188,6 +195,7 @@ impl Agent {
             commands: config.commands,
         };
         executions.resume().await;
+        executions.serve_enter(Sha256::digest(identity.key).into());
         let serving = serving::serve_grpc_services(connections, executions, status.subscribe(), stop.clone())?;
 
         let capabilities = host.capabilities();

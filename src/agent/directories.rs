@@ -7,6 +7,7 @@ mod allowed;
 pub(crate) mod aside;
 pub(crate) mod attributes;
 pub(crate) mod caches;
+pub(crate) mod lease_folders;
 pub(crate) mod links;
 mod system;
 

@@ -46,8 +46,10 @@ mod covering_mounts;
 mod detection;
 mod distance;
 mod due_rechecks;
+mod folder_claims;
 mod id_ranges;
 pub(crate) mod job_access;
+pub(crate) mod last_job;
 pub(crate) mod oom;
 mod oom_log;
 mod root_ids;
@@ -102,6 +104,7 @@ pub(crate) struct Host {
     distance: Arc<Distance>,
     archive: Archive,
     due_rechecks: due_rechecks::DueRechecks,
+    folder_claims: folder_claims::FolderClaims,
 }
 
 /// The contents of `host.json`, which must stay the same across restarts.
@@ -163,6 +166,7 @@ impl Host {
             enforcement,
             distance: Arc::default(),
             due_rechecks: due_rechecks::DueRechecks::default(),
+            folder_claims: folder_claims::FolderClaims::default(),
         };
         host.record_operator_mounts(&host.state.join("workers"))?;
         Ok(Arc::new(host))
@@ -377,6 +381,11 @@ impl WorkerPaths {
     pub(crate) fn extra_directory(&self, directory: &str) -> PathBuf {
         let id = self.worker.rsplit('/').next().unwrap_or(&self.worker);
         PathBuf::from(directory.replace("{worker}", id))
+    }
+
+    /// Claims these extra directories for the worker, in place of its earlier ones. Fails if another worker has one.
+    pub(crate) fn claim_directories(&self, directories: &[PathBuf]) -> io::Result<()> {
+        self.host.folder_claims.claim(&self.worker, directories)
     }
 
     /// Returns the worker's existing cgroups, each with the fencing token of the lease or cleaning run that it belongs

@@ -15,6 +15,7 @@
 //! one. Later executions of a lease join the namespaces of the first (see `shared`).
 //!
 //! A job with a fresh root uses none of these layers. It runs as root in its lease's own namespaces (see `root`).
+//! An entered job uses only the last. It runs as the user who called `remuda enter` (see `caller`).
 //!
 //! # Invariants
 //!
@@ -35,6 +36,7 @@ use rustix::thread::UnshareFlags;
 use crate::os::cgroup::Cgroup;
 
 mod builtin_tasks;
+mod caller;
 mod channel;
 mod init;
 mod init_process;
@@ -55,6 +57,7 @@ pub(crate) mod user_names;
 pub(crate) mod view;
 
 pub(crate) use builtin_tasks::wait_and_enter_sandbox;
+pub(crate) use caller::Caller;
 pub(crate) use channel::InitMessage;
 pub(crate) use init::init_process_main;
 pub(crate) use init_process::NamespaceInit;
@@ -88,7 +91,8 @@ impl ProcessSpec {
     /// Spawns the job as its user, in its working directory and in this process's cgroup.
     fn spawn(&self, pipes: JobPipes) -> io::Result<Child> {
         let not_found = || io::Error::from(rustix::io::Errno::NOENT);
-        let (program, arguments) = self.command.split_first().ok_or_else(not_found)?;
+        let (words, env) = self.command_and_env();
+        let (program, arguments) = words.split_first().ok_or_else(not_found)?;
         let uid = self.containment.user();
         if let Some(uid) = uid {
             pipes.set_owner(uid)?;
@@ -102,10 +106,14 @@ impl ProcessSpec {
             command.args(arguments).process_group(0);
             command
         };
-        command.env_clear().envs(&self.env).current_dir(&self.work);
+        command.env_clear().envs(env).current_dir(&self.work);
         command.stdin(pipes.stdin.map_or_else(Stdio::null, Stdio::from));
         command.stdout(Stdio::from(pipes.stdout)).stderr(Stdio::from(pipes.stderr));
 
+        if let Some(caller) = &self.containment.caller {
+            // Setting the group ID makes the standard library use `execvp`, which also runs a script without `#!`.
+            return caller.impersonate(|| command.gid(rustix::process::getegid().as_raw()).spawn());
+        }
         let Some(uid) = uid else { return command.spawn() };
         command.uid(uid).gid(uid);
         if self.containment.groups.is_empty() {
@@ -129,6 +137,9 @@ impl ProcessSpec {
         let explain = || {
             interpreter::explain_missing_interpreter(error, program, self.env.get("PATH").map(OsStr::new), &self.work)
         };
+        if let Some(caller) = &self.containment.caller {
+            return caller.impersonate(|| Ok(explain())).ok()?;
+        }
         let Some(uid) = self.containment.user() else { return explain() };
         // The job chooses the path, so the file is read with the job's permissions, on a thread that has given up ours.
         let explain_as_job = || privileges::become_user(uid, &self.containment.groups).ok().and_then(|()| explain());

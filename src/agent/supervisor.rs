@@ -3,7 +3,7 @@
 //!
 //! The supervisor is a separate executable (see `sandbox::Launcher`). Once it has claimed a job, it shares only files
 //! with the agent, so either can die or be replaced without affecting the other. Output, exit status, input and signals
-//! all pass through the directory.
+//! all pass through the directory. An entered command instead has its caller's own streams (see `caller_connection`).
 //!
 //! ```text
 //! leases/<epoch>/  spec.json   what to run; written by the agent before it starts the supervisor
@@ -38,12 +38,16 @@
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 
+use remuda_wire::agent::v1::ExitStatus;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -55,8 +59,9 @@ use crate::host::{LeasePaths, MARK};
 use crate::os::process::Id;
 use crate::os::{orphans, process, record, signals};
 use crate::sandbox::root::LeaseRootFs;
-use crate::sandbox::{Containment, HelperTask, RootSpec};
+use crate::sandbox::{Caller, Containment, HelperTask, RootSpec};
 
+mod caller_connection;
 mod changes;
 mod claim;
 mod close_lease;
@@ -172,6 +177,16 @@ pub(crate) struct JobSpec {
     pub stop_grace: Duration,
     /// Whether the command ends with its main process, without waiting for the output of the others.
     pub skips_late_output: bool,
+    /// The caller of `remuda enter`, if the command is entered. `command` and `env` are then encoded by
+    /// `transfer::encode_argument`.
+    pub entered: Option<EnteredBy>,
+}
+
+/// The caller of `remuda enter`, and its connection, from which the supervisor takes the command's standard streams.
+#[derive(Debug, Clone)]
+pub(crate) struct EnteredBy {
+    pub caller: Caller,
+    pub connection: Arc<UnixStream>,
 }
 
 /// The environment variable that identifies the processes started by a visitor, which is an account that may access a
@@ -251,6 +266,30 @@ pub(crate) struct Exit {
     pub exceeded_timeout: Option<Duration>,
 }
 
+impl Exit {
+    /// Returns the status that a shell would report.
+    pub(crate) fn shell_status(&self) -> u32 {
+        (if self.signal == 0 { self.code } else { 128 + self.signal }).cast_unsigned() & 0xff
+    }
+
+    pub(crate) fn to_proto(&self) -> ExitStatus {
+        let out_of_memory = self.out_of_memory.map(|oom| remuda_wire::agent::v1::OutOfMemory {
+            kills: oom.kills,
+            limit_bytes: oom.limit_bytes.unwrap_or(0),
+        });
+        ExitStatus {
+            code: self.code,
+            signal: self.signal,
+            failure: self.failure.clone(),
+            took: self.took.min(Duration::from_secs(1 << 40)).try_into().ok(),
+            stdin_bytes: self.stdin_bytes,
+            out_of_memory,
+            output_left_open: self.output_left_open,
+            exceeded_timeout: self.exceeded_timeout.and_then(|timeout| timeout.try_into().ok()),
+        }
+    }
+}
+
 /// The record of the supervisor process that is responsible for a command, stored as `lease.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SupervisorRecord {
@@ -294,7 +333,7 @@ pub(crate) async fn start(
     directories: Vec<PathBuf>,
     root: Option<LeaseRootFs>,
 ) -> Result<StartOutcome, StartError> {
-    let containment = spec::containment_for_execution(lease, &directories, root, &job.cache)?;
+    let containment = spec::containment_for_execution(lease, &directories, root, job)?;
     start_with_containment(lease, job, directories, containment).await
 }
 
@@ -327,7 +366,8 @@ async fn start_with_containment(
     let mut command = tokio::process::Command::from(lease.roots().host().launcher().command(&task)?);
     command.env(MARK, lease.mark()).current_dir("/");
     let (claim_pipe, theirs) = io::pipe()?;
-    command.stdin(Stdio::null()).stdout(theirs).stderr(log);
+    let connection = job.entered.as_ref().map(|entered| entered.connection.try_clone()).transpose()?;
+    command.stdin(connection.map_or_else(Stdio::null, |it| OwnedFd::from(it).into())).stdout(theirs).stderr(log);
     let mut supervisor = orphans::spawn_tracked_child(|| command.spawn(), |child| child.id())?;
     failpoint::hit("agent.start.after_spawn");
     // Drop the command to close our copy of the pipe's write end.
@@ -396,7 +436,7 @@ fn make_fifo(path: &Path) -> io::Result<()> {
 /// Returns the state of one of a lease's executions.
 pub(crate) fn execution_state(lease: &LeasePaths) -> io::Result<ExecutionState> {
     Ok(match recorded_state(lease)? {
-        ExecutionState::Ended(_) if interruption::was_interrupted(lease) => {
+        ExecutionState::Ended(_) if interruption::was_interrupted(&lease.records()) => {
             ExecutionState::Lost { why: "its host or agent was shut down or restarted while it ran".to_owned() }
         }
         state => state,

@@ -46,8 +46,8 @@ pub(crate) use hosts::{ArchArg, HostsCommand, HostsServeArgs};
 pub(crate) use jobs::{FetchResultsArgs, JobsArgs, LogsArgs, StopArgs};
 pub(crate) use join::JoinArgs;
 pub(crate) use leases::{
-    AcquireArgs, CopyArgs, ExecArgs, GitArgs, HeldWorkerArgs, LeaseRequestArgs, OutcomeArg, RenewArgs, ReturnArgs,
-    RunArgs, ShellArgs,
+    AcquireArgs, CopyArgs, EnterArgs, ExecArgs, GitArgs, HeldWorkerArgs, LeaseRequestArgs, OutcomeArg, RenewArgs,
+    ReturnArgs, RunArgs, ShellArgs,
 };
 pub(crate) use operators::{
     AddReplicaArgs, AfterDrainArg, ClusterCommand, DrainArgs, EventsArgs, ExplainArgs, MaintenanceArgs, PoolApplyArgs,
@@ -160,6 +160,15 @@ modification times are preserved.
 Examples:
   remuda cp src w-1:
   remuda cp w-1:build/report.xml .";
+
+const ENTER_HELP_FOOTER: &str = "\
+Put this in front of the command that your scheduler starts on the host, for example over SSH. The command runs as you, \
+in the worker's directory, with your environment and standard streams. Its processes and its /tmp end with the lease.
+
+Example:
+  remuda enter linux/slot-1 --job build-7 -- make test
+
+Exit status: the command's, or 125 if Remuda failed or the job was stopped.";
 
 const LEASE_HELP_FOOTER: &str = "\
 If you hold only one worker, `renew` and `return` need neither its name nor a lease file.
@@ -291,6 +300,9 @@ pub(crate) enum Command {
     /// Lease a worker and save the lease to a file, so that you can renew and return it later
     #[command(after_help = ACQUIRE_HELP_FOOTER)]
     Acquire(AcquireArgs),
+    /// Run a command on a worker's own host, inside its job's lease, and then return the worker
+    #[command(after_help = ENTER_HELP_FOOTER)]
+    Enter(EnterArgs),
     /// Renew a lease once to postpone its expiry
     #[command(after_help = LEASE_HELP_FOOTER)]
     Renew(RenewArgs),

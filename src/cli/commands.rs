@@ -7,6 +7,7 @@ pub(crate) mod cert;
 pub(crate) mod cluster;
 pub(crate) mod console;
 pub(crate) mod copy;
+pub(crate) mod enter;
 pub(crate) mod events;
 pub(crate) mod exec;
 pub(crate) mod explain;

@@ -58,7 +58,7 @@ pub fn main() -> ExitCode {
     }
     if let Err(failure) = daemon::start_logging(&cli.command) {
         let status = failure.report();
-        let runs = matches!(cli.command, Command::Run(_) | Command::Exec(_) | Command::Shell(_));
+        let runs = matches!(cli.command, Command::Run(_) | Command::Exec(_) | Command::Shell(_) | Command::Enter(_));
         return if runs { ExitCode::from(commands::remote::exit_status::EXIT_REMUDA_FAILED) } else { status };
     }
     if matches!(cli.command, Command::Server(_) | Command::Agent(_)) {
@@ -101,6 +101,7 @@ async fn run_subcommand(cli: Cli) -> ExitCode {
         Command::Run(args) => return commands::run::run(&context, args).await,
         Command::Exec(args) => return commands::exec::exec(&context, args).await,
         Command::Shell(args) => return commands::shell::run_shell_command(&context, args).await,
+        Command::Enter(args) => return commands::enter::enter(&context, args).await,
         Command::Cp(args) => commands::copy::copy(&context, args).await,
         Command::Acquire(args) if !args.command.is_empty() => {
             return commands::acquire::acquire_and_run(&context, args).await;

@@ -1,4 +1,4 @@
-//! Asks the operating system about signals, terminals, pipes and variables, in ways that also work on macOS.
+//! Asks the operating system about signals, terminals, pipes, sockets and variables, in ways that also work on macOS.
 
 #![expect(unsafe_code, reason = "rustix lacks these calls, or panics if a group's leader is in another pid namespace")]
 
@@ -7,6 +7,7 @@ use std::fs::OpenOptions;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::net::UnixStream;
 
 use rustix::io::Errno;
 
@@ -77,6 +78,20 @@ pub(crate) fn peek_pipe(pipe: BorrowedFd<'_>, limit: usize) -> Result<Vec<u8>, E
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn peek_pipe(_pipe: BorrowedFd<'_>, _limit: usize) -> Result<Vec<u8>, Errno> {
     Err(Errno::NOSYS)
+}
+
+/// Connects to an abstract Unix socket.
+#[cfg(target_os = "linux")]
+pub(crate) fn connect_abstract(name: &str) -> std::io::Result<UnixStream> {
+    use std::os::linux::net::SocketAddrExt as _;
+
+    UnixStream::connect_addr(&std::os::unix::net::SocketAddr::from_abstract_name(name)?)
+}
+
+/// Fails, because only Linux has abstract sockets.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn connect_abstract(_name: &str) -> std::io::Result<UnixStream> {
+    Err(std::io::ErrorKind::Unsupported.into())
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ pub(crate) mod formatting;
 pub(crate) mod handover;
 pub(crate) mod host_tables;
 pub(crate) mod obligations;
-pub(crate) mod outside_processes;
 pub(crate) mod pool_stats;
 pub(crate) mod receipt_table;
 pub(crate) mod resources;

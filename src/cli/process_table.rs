@@ -38,6 +38,15 @@ pub(crate) fn with_descendants(processes: &[Process], is_root: impl Fn(&Process)
     found
 }
 
+/// Names this process and its ancestors as a cleaning receipt would, in the form `name(pid)`. Only Linux has agents.
+pub(crate) fn own_lineage() -> impl Iterator<Item = String> {
+    let read = |id: u32| parse_stat(id, &std::fs::read(format!("/proc/{id}/stat")).ok()?);
+    std::iter::successors(read(std::process::id()), move |process| read(process.parent)).filter_map(|process| {
+        let name = std::fs::read(format!("/proc/{}/comm", process.id)).ok()?;
+        Some(format!("{}({})", name.trim_ascii_end().escape_ascii(), process.id))
+    })
+}
+
 fn list_from_proc() -> Vec<Process> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());

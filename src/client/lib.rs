@@ -92,7 +92,7 @@ pub use name::{JobId, WorkerId};
 pub use remuda_wire as wire;
 pub use remuda_wire::token::AccessToken;
 pub use retry::{Attempt, CallOptions, CallResponse, HasHeader};
-pub use returning::{ReturnOptions, ReturnedWorker, WorkerReturnError};
+pub use returning::{ReturnOptions, ReturnedWorker, WorkerReturnError, is_own_deferred_return};
 pub use rpc::{Call, Paged, Write};
 pub use signal::worker_signal_number;
 pub use token::with_access_token;

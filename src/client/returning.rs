@@ -234,6 +234,7 @@ impl Client {
                 Err(WorkerReturnError::Maintenance { return_name, reason: ret.reason, evidence: ret.evidence })
             }
             Ended::Lost => Err(WorkerReturnError::Lost { return_name }),
+            Ended::Unspecified if is_own_deferred_return(name) => Ok(ret),
             Ended::Unspecified => Err(unfinished(still_in_progress_error(name, timeout))),
         }
     }
@@ -244,7 +245,8 @@ impl Client {
     /// # Errors
     /// Returns `RETURN_NOT_FOUND` if there is no such return. Also fails if no replica responds.
     pub async fn wait_return(&self, name: &str, timeout: Duration) -> Result<v1::Return, Error> {
-        let until = deadline_after(timeout);
+        // A job under `remuda enter` cannot see the end of its own return, which begins when the job exits.
+        let until = deadline_after(if is_own_deferred_return(name) { Duration::ZERO } else { timeout });
         let mut min_revision = 0;
         loop {
             let remaining = until.saturating_duration_since(Instant::now());
@@ -271,8 +273,21 @@ fn return_request(key: &LeaseKey, outcome: JobOutcome) -> v1::ReturnWorkerReques
         epoch: key.epoch,
         secret: key.secret.bytes().to_vec(),
         outcome: outcome.into(),
+        after_exit: enclosing_lease()
+            .is_some_and(|(worker, epoch)| worker == key.worker.as_str() && epoch == key.epoch),
         ..Default::default()
     }
+}
+
+/// Returns the worker and the epoch of the lease whose job this process is part of.
+fn enclosing_lease() -> Option<(String, u64)> {
+    Some((std::env::var("REMUDA_WORKER").ok()?, std::env::var("REMUDA_EPOCH").ok()?.parse().ok()?))
+}
+
+/// Returns `true` if the return with this name waits for the exit of the job that this process is part of.
+#[doc(hidden)]
+pub fn is_own_deferred_return(name: &str) -> bool {
+    enclosing_lease().is_some_and(|(worker, epoch)| name == format!("{worker}/returns/{epoch}"))
 }
 
 /// Returns `true` if `error` says that the lease ended because `job` has already returned the worker.

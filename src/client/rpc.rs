@@ -174,6 +174,8 @@ calls! {
         DescribeJobRequest => describe_job, DescribeJobResponse;
         StopJobRequest => stop_job, StopJobResponse;
         VisitJobRequest => visit_job, VisitJobResponse;
+        EnterJobRequest => enter_job, EnterJobResponse;
+        ReportEnteredJobRequest => report_entered_job, ReportEnteredJobResponse;
         CheckVisitRequest => check_visit, CheckVisitResponse;
         GetJobOutputRequest => get_job_output, GetJobOutputResponse;
     }

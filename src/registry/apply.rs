@@ -23,6 +23,7 @@ mod cleaning;
 mod deadlines;
 mod departures;
 mod digests;
+mod entered_jobs;
 mod entry;
 mod evaluate_receipt;
 mod failures;
@@ -150,7 +151,11 @@ impl Entry<'_> {
             Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code } => {
                 self.begin_return(worker, *epoch, job, secret, *outcome, *exit_code)
             }
+            Command::ReturnAfterExit { worker, job, epoch, secret, outcome, exit_code } => {
+                self.return_after_exit(worker, *epoch, job, secret, *outcome, *exit_code)
+            }
             Command::ReturnJob(request) => self.return_job(request),
+            Command::ReportEnteredJob { worker, epoch, progress } => self.report_entered_job(worker, *epoch, *progress),
             Command::EndLease { worker, epoch } => self.end_due_lease(worker, *epoch),
             Command::ReportProgress { runs } => Ok(self.report_progress(runs)),
             Command::CompleteCleaning { worker, run, session, receipt } => {

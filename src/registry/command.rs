@@ -348,6 +348,32 @@ pub enum Command {
     /// Opens a session like [`Self::OpenSession`], with further details about some of its workers. Requires
     /// [`OBLIGATIONS_LEVEL`](crate::limits::OBLIGATIONS_LEVEL).
     OpenSessionWithDetails(Box<OpenSession>, SessionDetails),
+    /// Records an agent's report about the commands that have entered a lease on its host. Requires
+    /// [`ENTERED_JOBS_LEVEL`](crate::limits::ENTERED_JOBS_LEVEL).
+    ReportEnteredJob {
+        /// The leased worker.
+        worker: WorkerId,
+        /// The epoch of the lease.
+        epoch: Token,
+        /// The state of the job's commands.
+        progress: JobProgress,
+    },
+    /// Returns a worker like [`Self::BeginReturn`], but only once the commands that have entered its lease have exited.
+    /// Requires [`ENTERED_JOBS_LEVEL`](crate::limits::ENTERED_JOBS_LEVEL).
+    ReturnAfterExit {
+        /// The worker to return.
+        worker: WorkerId,
+        /// The epoch of the lease.
+        epoch: Token,
+        /// The ID of the lease's job.
+        job: JobId,
+        /// The SHA-256 hash of the lease's secret.
+        secret: SecretHash,
+        /// The job's outcome.
+        outcome: JobOutcome,
+        /// The job's exit code, if it is known.
+        exit_code: Option<u8>,
+    },
 }
 
 impl Command {
@@ -366,6 +392,8 @@ impl Command {
             | Self::CancelAcquire { .. }
             | Self::BeginReturn { .. }
             | Self::ReturnJob(_)
+            | Self::ReportEnteredJob { .. }
+            | Self::ReturnAfterExit { .. }
             | Self::EndLease { .. }
             | Self::CompleteCleaning { .. }
             | Self::EndRun { .. }
@@ -516,6 +544,22 @@ pub struct ReturnJob {
     pub work_stopped: bool,
     /// The name of the caller.
     pub actor: Arc<str>,
+}
+
+/// The state of the commands that have entered a lease, as the worker's agent reports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobProgress {
+    /// The job continues. Both counts only grow, so a delayed report can be recognized.
+    Commands {
+        /// The number of commands that have entered the lease.
+        started: u32,
+        /// The number of those that have ended.
+        ended: u32,
+    },
+    /// The job's last command has exited with this status.
+    Exited(u8),
+    /// The job has ended without an exit status, for example in a reboot.
+    Lost,
 }
 
 /// An agent's report of how far a cleaning run has progressed.

@@ -282,6 +282,21 @@ pub enum RequestId {
     Named(Arc<str>),
 }
 
+impl RequestId {
+    /// The start of the IDs that stand for a job. A client cannot choose such an ID, because it contains a space.
+    const JOB_PREFIX: &str = "job ";
+
+    /// Returns the ID of an acquire that has none of its own. `digest` identifies its account, job and workers.
+    pub fn of_job(digest: impl fmt::Display) -> Self {
+        Self::Named(format!("{}{digest}", Self::JOB_PREFIX).into())
+    }
+
+    /// Returns `true` if the ID comes from [`Self::of_job`].
+    pub fn is_of_job(&self) -> bool {
+        matches!(self, Self::Named(name) if name.starts_with(Self::JOB_PREFIX))
+    }
+}
+
 impl fmt::Display for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

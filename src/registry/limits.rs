@@ -233,6 +233,14 @@ pub const MISSED_JOBS_LEVEL: u32 = 8;
 /// The feature level from which free workers are cleaned again when their pool's additional directories or guarded
 /// paths change.
 pub(crate) const CLEANED_PATHS_LEVEL: u32 = 8;
+/// The feature level from which a job can enter its lease from the worker's host, and an acquire can be identified by
+/// its job instead of a request ID.
+pub const ENTERED_JOBS_LEVEL: u32 = 9;
+/// The feature level from which a cleaning waits by default for the processes that use a pool's directories, and that
+/// wait counts as no failure.
+pub const PROCESS_WAIT_LEVEL: u32 = 9;
+/// How long the lease of an entered job lasts after each report of its agent, and thus how long that agent may be down.
+pub(crate) const ENTERED_JOB_TTL: Millis = Millis::mins(10);
 /// The number of obligations at which a worker accepts no orders from further selections. They share the worker's row,
 /// which every change of its state rewrites.
 pub(crate) const OBLIGATIONS_PER_WORKER_MAX: usize = if cfg!(test) { 8 } else { 64 };

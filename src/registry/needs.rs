@@ -9,7 +9,6 @@
 //! * The work per pool grows with its waiting requests, label sets, agents, job keys and former holders, but not with
 //!   its workers.
 
-mod advice;
 mod agent_settings;
 mod verdict;
 
@@ -70,6 +69,8 @@ pub(crate) enum OutOfServiceReason {
     Failed,
     /// An operator took the worker out of service.
     ByOperator,
+    /// The worker waits for processes that its agent may not kill.
+    OutsideProcesses,
 }
 
 impl OutOfServiceReason {
@@ -80,6 +81,9 @@ impl OutOfServiceReason {
             WorkerState::Lost { .. } => Some((Self::Silent(worker.agent.clone()), worker.entered.at)),
             WorkerState::Busy(_) if worker.session.is_none() => {
                 Some((Self::Silent(worker.agent.clone()), UNKNOWN_START))
+            }
+            WorkerState::Cleaning(_) | WorkerState::Maintenance(_) if worker.awaited_processes().is_some() => {
+                Some((Self::OutsideProcesses, UNKNOWN_START))
             }
             WorkerState::Maintenance(maintenance) => match (&maintenance.audit, maintenance.retry_at) {
                 (Some(audit), _) => Some((Self::ByOperator, audit.at)),
@@ -133,7 +137,7 @@ pub enum NeedKind {
     PoolChangePending,
     /// The pool has no worker in service, although it has unretired workers or has missed a job.
     NoWorkers,
-    /// A worker was offered again although a process that started during its lease still used its directories.
+    /// Workers are not cleaned, because processes that started during their leases still use their directories.
     OutsideProcesses,
     /// Every replica is low on disk space, so none accepts a lease. The replicas track this outside the replicated
     /// state.
@@ -193,8 +197,11 @@ impl Need {
             NeedKind::AgentSilent | NeedKind::WorkersRefused | NeedKind::AgentUnreachable => 5,
             NeedKind::ProbeSuspended | NeedKind::ResourceShared => 4,
             NeedKind::JobKeyFenced | NeedKind::AllJobsFailing => 3,
-            NeedKind::WorkersOutOfService | NeedKind::HandoverWaiting | NeedKind::PoolChangePending => 2,
-            NeedKind::WorkersHeldBack | NeedKind::OutsideProcesses => 1,
+            NeedKind::WorkersOutOfService
+            | NeedKind::HandoverWaiting
+            | NeedKind::OutsideProcesses
+            | NeedKind::PoolChangePending => 2,
+            NeedKind::WorkersHeldBack => 1,
         };
         kind * 1_000_000 + self.count.min(999_999)
     }
@@ -242,7 +249,7 @@ impl State {
         );
 
         let absent = self.index.pools.get(pool).into_iter().flat_map(|index| &index.absent);
-        let absent = absent.filter_map(|(absence, workers)| self.out_of_service_problem(pool, absence, workers));
+        let absent = absent.flat_map(|(absence, workers)| self.out_of_service_problems(pool, absence, workers));
         found.extend(absent.take(MAX_LISTED_PROBLEMS));
         found
     }
@@ -269,7 +276,22 @@ impl State {
         })
     }
 
-    /// Builds the problem report for a group of workers that are out of service for the same reason.
+    /// Builds the problem reports for a group of workers that are out of service for the same reason. Workers that wait
+    /// for processes are listed one by one, so that each report can name the processes.
+    fn out_of_service_problems(
+        &self,
+        pool: &PoolId,
+        absence: &OutOfServiceReason,
+        workers: &BTreeSet<(LogTime, Arc<str>)>,
+    ) -> Vec<Need> {
+        if *absence != OutOfServiceReason::OutsideProcesses {
+            return Vec::from_iter(self.out_of_service_problem(pool, absence, workers));
+        }
+        let alone = |worker: &(LogTime, Arc<str>)| self.out_of_service_problem(pool, absence, &[worker.clone()].into());
+        workers.iter().take(MAX_LISTED_PROBLEMS).filter_map(alone).collect()
+    }
+
+    /// Builds one problem report for a group of workers that are out of service for the same reason.
     fn out_of_service_problem(
         &self,
         pool: &PoolId,
@@ -280,6 +302,7 @@ impl State {
         let (kind, subject, count) = match absence {
             OutOfServiceReason::Silent(agent) => (NeedKind::AgentSilent, agent.0.clone(), workers.len() as u64),
             OutOfServiceReason::Failed => (NeedKind::WorkersOutOfService, Arc::from(""), workers.len() as u64),
+            OutOfServiceReason::OutsideProcesses => (NeedKind::OutsideProcesses, Arc::from(""), 1),
             OutOfServiceReason::ByOperator => {
                 let long_ago = self.log_time() - FORGOTTEN_WORKER_DELAY;
                 let forgotten = workers.iter().take_while(|(since, _)| *since < long_ago).count() as u64;
@@ -291,6 +314,7 @@ impl State {
         let first = self.workers.get(&WorkerId::new(pool.clone(), name.clone()))?;
         let detail = match kind {
             NeedKind::AgentSilent => Detail::Text(format!("host {}", self.host_name(first)).into()),
+            NeedKind::OutsideProcesses => Detail::Text(first.awaited_processes()?.evidence.0.as_str().into()),
             _ if alone.is_some() => out_of_service_detail(first),
             _ => Detail::Nothing,
         };

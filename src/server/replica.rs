@@ -99,6 +99,17 @@ pub(crate) struct ReadPoint {
 }
 
 impl Replica {
+    /// Fails with `UPGRADE_UNFINISHED` if the cluster is below the feature level `needed`. Call this before proposing
+    /// anything that the previous release would apply differently.
+    pub(crate) fn require_feature_level(&self, needed: u32) -> Result<(), Failure> {
+        let current = self.node.read(remuda_registry::State::feature_level);
+        if current >= needed {
+            Ok(())
+        } else {
+            Err(remuda_registry::refusal::Refusal::LevelTooLow { current, needed }.into())
+        }
+    }
+
     /// Builds the header for a response that reflects `revision`.
     pub fn header(&self, revision: Revision, stale: bool) -> v1::ResponseHeader {
         let leadership = self.node.leadership().borrow().clone();

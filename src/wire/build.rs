@@ -22,6 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "remuda/v1/log.proto",
         "remuda/v1/relay.proto",
         "remuda/agent/v1/execution.proto",
+        "remuda/agent/v1/enter.proto",
         "remuda/agent/v1/output.proto",
         "remuda/agent/v1/copy.proto",
         "remuda/agent/v1/project.proto",

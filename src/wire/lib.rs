@@ -10,6 +10,7 @@
 // Replicas use this module. Its signatures follow the registry's types, so it is not meant for client programs.
 #[doc(hidden)]
 pub mod convert;
+pub mod enter;
 pub mod execution_endpoint;
 pub mod health_checks;
 pub mod image;
@@ -73,3 +74,9 @@ pub const PEER_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 /// The prefix of the secret for a visit, which gives an account access to a job without its lease. The prefix tells the
 /// agent to verify the secret with the cluster, and tells the client that it does not hold a lease.
 pub const VISIT_PREFIX: &[u8] = b"visit:";
+
+/// The reason of a return that waits for a command under `remuda enter` to exit.
+pub const JOB_RUNNING: &str = "JOB_RUNNING";
+
+/// The start of the evidence of a cleaning step that has passed, but could not see everything that the job did.
+pub const NOT_COVERED: &str = "not covered: ";

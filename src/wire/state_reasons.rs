@@ -328,10 +328,10 @@ state_reasons! {
             "An agent's settings name another pool for a worker, but the worker is still leased out in its old pool."
             "Retire the worker with `remuda worker retire`, and then restart its agent."
         OutsideProcesses OUTSIDE_PROCESSES
-            "A worker was offered again although a process that started during its lease still used its \
-             `cleaning.folders`. That process can change the next job's files."
-            "Set `cleaning.wait_for_processes = true` for the pool, unless its jobs wait for their own return from \
-             inside those directories."
+            "A worker is not cleaned, because a process that started during its lease still uses its \
+             `cleaning.folders`. Remuda did not start that process, so it does not kill it."
+            "End the process, and the worker returns by itself. Start jobs with `remuda enter`, so that their \
+             processes end with their lease."
         ReplicasFull REPLICAS_FULL
             "Every replica has less free disk space than `storage.disk_reserve_bytes`, so no job can get a worker."
             "Free up space on the disks that hold the replicas' `data_dir`. The replicas recover automatically."

@@ -307,9 +307,14 @@ fn possible_steps(command: &Command, worker: &Worker) -> Vec<Step> {
             let named = acquire.name.as_ref() == Some(&worker.id.name) && acquire.pool == worker.id.pool;
             if named { vec![Step::Acquire] } else { Vec::new() }
         }
-        Command::BeginReturn { worker, .. } | Command::EndLease { worker, .. } => it(worker, &[Step::EndLease]),
+        Command::BeginReturn { worker, .. }
+        | Command::ReturnAfterExit { worker, .. }
+        | Command::ReportEnteredJob { worker, .. }
+        | Command::EndLease { worker, .. } => it(worker, &[Step::EndLease]),
         Command::ReturnJob(request) => it(&request.worker, &[Step::EndLease]),
-        Command::CompleteCleaning { worker, .. } => it(worker, &[Step::Pass, Step::Fail, Step::Spend, Step::Rerun]),
+        Command::CompleteCleaning { worker, .. } => {
+            it(worker, &[Step::Pass, Step::Fail, Step::Spend, Step::Rerun, Step::Replace])
+        }
         Command::EndRun { worker, .. } => it(worker, &[Step::Rerun, Step::Fail]),
         Command::Admit { worker, .. } => it(worker, &[Step::Admit, Step::Recheck]),
         Command::BeginIdleCheck { worker, .. } | Command::RecheckWorker { worker, .. } => it(worker, &[Step::Recheck]),

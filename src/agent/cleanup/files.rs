@@ -29,6 +29,7 @@ use remuda_daemon::io_errors::with_context;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
+use super::folder_aside;
 use super::walk::{TreeDeleter, is_disk_space_low};
 use crate::directories::attributes::DirectoryAttributes;
 use crate::directories::{aside, attributes};
@@ -98,7 +99,7 @@ pub(crate) fn remove_temporary_files(
     let noted = baseline::recorded_directory_attributes(worker_paths, directories)?;
     for directory in directories {
         let original = noted.iter().find(|(noted, _)| noted == directory).map(|(_, original)| original);
-        empty_directory(worker_paths, directory, original, baseline_mounts, control, tally)?;
+        empty_directory(worker_paths, directory, original, baseline_mounts, control, wait, tally)?;
     }
     Ok(())
 }
@@ -111,8 +112,15 @@ fn empty_directory(
     original: Option<&DirectoryAttributes>,
     baseline_mounts: &Stacks,
     control: &StepControl,
+    wait: DeletionWait,
     tally: &mut StepTally,
 ) -> Result<(), StepError> {
+    if directory.parent().is_some_and(|parent| !parent.is_dir()) {
+        // The path comes last, because long evidence is truncated at the end.
+        let message = format!("the parent of a directory in cleaning.folders is missing: {}", directory.display());
+        return Err(io::Error::new(io::ErrorKind::NotFound, message).into());
+    }
+
     let openat2 = worker_paths.host().capabilities().openat2;
     let mounted = mounts::at_or_below(&[directory.to_path_buf()])?;
     let covering_mounts: Vec<_> =
@@ -136,6 +144,20 @@ fn empty_directory(
     let Some(top) = open_top()? else { return Ok(()) };
     let below = mounted.into_iter().map(|mount| mount.point).filter(|point| point != directory);
     let kept: Vec<PathBuf> = below.filter(|point| baseline_mounts.contains_key(&mounts::shown(point))).collect();
+    let may_defer = wait != DeletionWait::ForAll && kept.is_empty() && !is_disk_space_low(&top);
+    folder_aside::delete_sibling(worker_paths, directory, may_defer, control, tally)?;
+    if may_defer && worker_paths.host().capabilities().own_uid {
+        let briefly = StepControl::new(BRIEF_DELETION_TIMEOUT.min(control.time_left()), control.token());
+        let mut walker = TreeDeleter::new(&briefly, openat2);
+        let is_large = matches!(walker.empty_directory(top), Err(StepError::TimedOut));
+        add_deletions_to_tally(walker, tally);
+        // Whatever cannot be moved is deleted below.
+        if is_large && folder_aside::set_contents_aside(worker_paths, directory, control).is_ok() {
+            tally.evidence.count("deleted-later", 1);
+        }
+    }
+
+    let Some(top) = open_top()? else { return Ok(()) };
     let mut walker = TreeDeleter::new(control, openat2).keeping_mounts(kept.clone());
     let walked = walker.empty_directory(top);
     let left_inside = walker.left;

@@ -3,12 +3,8 @@
 //! The search follows the `pre_clean` hook, which may kill such processes, and precedes the steps that empty the
 //! directories or reset the worker. It is reported as an additional step.
 //!
-//! | The search finds | `cleaning.wait_for_processes` | The step |
-//! |---|---|---|
-//! | Nothing | Off | Is left out of the receipt |
-//! | Nothing | On | Passes |
-//! | A process | Off | Passes, and names the process |
-//! | A process | On | Waits for it, and fails if it stays |
+//! A run waits only briefly, and then reports the processes. The registry responds with another run, which waits for them
+//! before it takes a cleaning slot. Nothing is searched if the pool has turned off `cleaning.wait_for_processes`.
 //!
 //! # Invariants
 //!
@@ -16,9 +12,11 @@
 //! * A process that started before the lease never counts.
 
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use remuda_wire::OUTSIDE_PROCESSES_STEP;
+use remuda_wire::v1::step::Kind;
 use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{CleaningPlan, StepResult};
 use rustix::time::{ClockId, clock_gettime};
@@ -26,15 +24,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::directories;
 use crate::os::process::Process;
-use crate::processes::{StepTally, Target, duration_or, duration_to_proto, find_outside_processes};
+use crate::processes::{StepTally, Target, duration_to_proto, find_outside_processes, spawn_blocking_in_span};
 
 /// The unit of the start times in /proc.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
-/// The time between two searches.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest wait in one cleaning run. The run occupies one of the agent's cleaning slots meanwhile, so longer waits
-/// are left to the pauses between attempts.
-const MAX_WAIT: Duration = Duration::from_secs(5);
+/// The shortest and the longest time between two searches.
+const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+/// The longest wait within a cleaning run, which occupies one of the agent's cleaning slots meanwhile. It is enough for
+/// a job that has just reported its completion to exit.
+const MAX_WAIT_IN_RUN: Duration = Duration::from_secs(1);
 /// How long to wait for the first heartbeat, which tells the agent the leader's time.
 const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -45,24 +43,22 @@ pub(super) async fn run(
     deadline: Instant,
     cancel: &CancellationToken,
 ) -> Option<StepResult> {
-    if plan.folders.is_empty() {
+    if plan.folders.is_empty() || !plan.wait_for_processes {
         return None;
     }
 
     let started = Instant::now();
     let mut tally = StepTally::default();
-    let found = match lease_start(plan, target).await {
-        Some(since) => search(plan, target, since, deadline, cancel, &mut tally).await,
-        None => Ok(Vec::new()),
-    };
+    // Leave half of the run's time to the remaining steps.
+    let until = started + MAX_WAIT_IN_RUN.min(deadline.duration_since(started) / 2);
+    let found = cancel.run_until_cancelled(search(plan, target, Some(until), &mut tally)).await;
     match &found {
-        Ok(processes) if processes.is_empty() && !plan.wait_for_processes => return None,
-        Ok(processes) => describe(processes, target, &mut tally),
-        Err(error) => tally.evidence.note("error", error.to_string()),
+        Some(Ok(processes)) => describe(processes, target, &mut tally),
+        Some(Err(error)) => tally.evidence.note("error", error.to_string()),
+        None => {}
     }
 
-    let observed = found.is_ok_and(|processes| processes.is_empty());
-    let outcome = if observed || !plan.wait_for_processes { Outcome::Done } else { Outcome::Failed };
+    let outcome = if matches!(found, Some(Ok(none)) if none.is_empty()) { Outcome::Done } else { Outcome::Failed };
     Some(StepResult {
         name: OUTSIDE_PROCESSES_STEP.to_owned(),
         outcome: outcome.into(),
@@ -75,6 +71,14 @@ pub(super) async fn run(
     })
 }
 
+/// Waits for the processes of the last lease that now use the directories. The run that follows reports any error, and
+/// any process that has taken their place.
+pub(crate) async fn wait_for_outside_processes(plan: &CleaningPlan, target: &Target) {
+    if plan.wait_for_processes && plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
+        let _ = search(plan, target, None, &mut StepTally::default()).await;
+    }
+}
+
 fn describe(processes: &[Process], target: &Target, tally: &mut StepTally) {
     let Some(example) = processes.first().map(Process::shown) else { return };
     let summary = "processes that Remuda did not start still use cleaning.folders";
@@ -82,6 +86,10 @@ fn describe(processes: &[Process], target: &Target, tally: &mut StepTally) {
 
     tally.left = processes.len() as u64;
     tally.evidence.set_summary(summary.to_owned());
+
+    // Only the first few are named. `remuda return` looks among them for itself and for the script that has started it.
+    let mut processes: Vec<_> = processes.iter().collect();
+    processes.sort_by_key(|process| (process.name != b"remuda", process.id.start));
     processes.iter().for_each(|process| tally.evidence.note("outside-process", process.shown()));
 }
 
@@ -100,44 +108,41 @@ async fn lease_start(plan: &CleaningPlan, target: &Target) -> Option<u64> {
     u64::try_from(uptime.checked_sub(age)?.as_nanos() / CLOCK_TICK.as_nanos()).ok()
 }
 
-/// Returns the processes that use the directories, after waiting for them if the pool does that.
+/// Waits until no process uses the directories, and returns those that still do at the time `until`. Without that time,
+/// it waits only for the processes that the first search finds.
 async fn search(
     plan: &CleaningPlan,
     target: &Target,
-    since: u64,
-    deadline: Instant,
-    cancel: &CancellationToken,
+    until: Option<Instant>,
     tally: &mut StepTally,
 ) -> io::Result<Vec<Process>> {
+    let Some(since) = lease_start(plan, target).await else { return Ok(Vec::new()) };
     // A later step reports directories that cannot be resolved.
     let configured = super::extra_directories(plan, target);
-    let directories = directories::resolve_real_paths(&configured, &target.roots).unwrap_or(configured);
-    if !plan.wait_for_processes {
-        return find_outside_processes(&directories, since);
-    }
+    let directories: Arc<[_]> =
+        directories::resolve_real_paths(&configured, &target.roots).unwrap_or(configured).into();
 
-    // Leave half of the run's time to the remaining steps.
-    let now = Instant::now();
-    let wait = duration_or(plan.stop_grace.as_ref(), Duration::ZERO).min(MAX_WAIT);
-    let until = now + wait.min(deadline.duration_since(now) / 2);
-    let mut awaited = Vec::new();
+    let started = Instant::now();
+    let mut awaited: Vec<Process> = Vec::new();
     loop {
-        let mut found = find_outside_processes(&directories, since)?;
-        if found.is_empty() {
+        let directories = Arc::clone(&directories);
+        let found = spawn_blocking_in_span(move || {
+            let found = find_outside_processes(&directories, since)?;
             // A process may have passed the directory to a new child, and exited before it was inspected.
-            found = find_outside_processes(&directories, since)?;
-        }
+            if found.is_empty() { find_outside_processes(&directories, since) } else { Ok(found) }
+        });
+        let found = found.await??;
         if found.is_empty() {
-            awaited.iter().for_each(|process: &Process| tally.evidence.note("waited-for", process.shown()));
+            awaited.iter().for_each(|process| tally.evidence.note("waited-for", process.shown()));
         }
-        if found.is_empty() || Instant::now() >= until {
+        if awaited.is_empty() {
+            awaited.clone_from(&found);
+        }
+
+        let has_awaited = || found.iter().any(|process| awaited.iter().any(|it| it.id == process.id));
+        if found.is_empty() || until.map_or_else(|| !has_awaited(), |until| Instant::now() >= until) {
             return Ok(found);
         }
-
-        awaited = found;
-        tokio::select! {
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-            () = cancel.cancelled() => return Ok(awaited),
-        }
+        tokio::time::sleep((started.elapsed() / 20).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1])).await;
     }
 }

@@ -9,12 +9,14 @@
 
 use std::time::{Duration, Instant};
 
+use remuda_wire::NOT_COVERED;
 use remuda_wire::v1::step::Kind;
 use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{CleaningPlan, Step, StepResult};
 
 use super::{RunContext, caches, files, ipc, limits, marker, owned_files, reset, results, sockets, unmount};
 use crate::host::job_access::HostWriteAccess;
+use crate::host::last_job::{self, JobStart};
 use crate::os::mounts::Stacks;
 use crate::processes::{ProcessSearchScope, StepControl, StepError, StepTally, Target, spawn_blocking_in_span};
 use crate::residue::{SnapshotScope, baseline, installed};
@@ -193,6 +195,22 @@ async fn attempt_step(
     }
 }
 
+/// Says what a step cannot vouch for after a job that was started in this way, or `None` if it sees everything.
+fn unseen_by_step(step: Kind, start: JobStart) -> Option<&'static str> {
+    match (start, step) {
+        (JobStart::Outside, Kind::Stop) => {
+            Some("the job, because nothing ran inside the lease's boundary; start it with `remuda enter`")
+        }
+        (JobStart::Outside, Kind::Strays | Kind::Temp | Kind::Ipc | Kind::Sockets) => {
+            Some("what ran outside the lease's boundary")
+        }
+        (JobStart::EnteredWithoutNamespaces, Kind::Temp | Kind::Ipc) => {
+            Some("/tmp, /dev/shm and IPC objects, which the job shared because the host has no namespaces")
+        }
+        _ => None,
+    }
+}
+
 impl BlockingStep {
     fn new(kind: Kind, plan: &CleaningPlan, target: &Target, control: &StepControl) -> Self {
         let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);
@@ -247,6 +265,15 @@ impl BlockingStep {
             Kind::Stop | Kind::Strays | Kind::Ipc | Kind::Sockets => Vec::new(),
             _ => directories::resolve_extra_directories(&self.folders, roots)?,
         };
+        if matches!(self.kind, Kind::Mounts | Kind::Temp) {
+            roots.claim_directories(&directories)?;
+        }
+
+        let start = (self.target.epoch != 0).then(|| last_job::read(&roots.lease(self.target.epoch)));
+        let is_unseen = start == Some(JobStart::Outside);
+        if let Some(limit) = start.and_then(|start| unseen_by_step(self.kind, start)) {
+            tally.evidence.set_summary(format!("{NOT_COVERED}{limit}"));
+        }
 
         match self.kind {
             Kind::Stop => {
@@ -292,6 +319,9 @@ impl BlockingStep {
             Kind::Ipc => {
                 failpoint::hit("agent.clean.before_ipc");
                 match roots.uid() {
+                    Some(_)
+                        if is_unseen
+                            && HostWriteAccess::widest_since_last_clean(roots)? == HostWriteAccess::Nothing => {}
                     Some(uid) => ipc::remove_ipc_leftovers(
                         uid,
                         HostWriteAccess::widest_since_last_clean(roots)?,
@@ -307,6 +337,7 @@ impl BlockingStep {
                 match (roots.uid(), HostWriteAccess::widest_since_last_clean(roots)?) {
                     // This also skips sockets that were passed to another user's process, which could have created them
                     // itself.
+                    (_, HostWriteAccess::Nothing) if is_unseen => {}
                     (_, HostWriteAccess::Nothing) => {
                         tally.evidence.note("nothing-to-look-for", ipc::ENDED_WITH_NAMESPACES_MESSAGE)
                     }

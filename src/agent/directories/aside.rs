@@ -14,6 +14,7 @@
 //! * A closed directory contains no mounts.
 //! * Only directories are closed. Other files may have hard links elsewhere, which would be affected too.
 
+use std::collections::BTreeSet;
 use std::ffi::{CStr, CString};
 use std::fs;
 use std::io;
@@ -26,11 +27,14 @@ use rustix::io::Errno;
 use rustix::process::{getegid, geteuid};
 
 use crate::host::{Host, WorkerPaths};
-use crate::os::mounts;
 use crate::os::open::proc_path;
+use crate::os::{mounts, record};
 
 /// The name prefix of directories that could not be deleted.
 const FAILED_DELETION_PREFIX: &str = "stays-";
+
+/// The file in a worker's directory that lists the directories from [`record_sibling`].
+const SIBLINGS_FILE: &str = "kept/asides";
 
 /// Makes ended jobs' directories accessible only to the agent's user, so that their deletion can wait. `names` are
 /// entries of `aside`, the worker's directory for files awaiting deletion, whose path is `aside_path`. Does nothing if
@@ -63,17 +67,37 @@ pub(crate) fn is_inaccessible(host: &Host, aside: BorrowedFd<'_>, name: &CStr) -
 }
 
 /// Returns `true` if `status` describes a directory that only the agent's user may enter.
-fn is_private_directory(status: &Stat) -> bool {
+pub(crate) fn is_private_directory(status: &Stat) -> bool {
     FileType::from_raw_mode(status.st_mode) == FileType::Directory
         && status.st_uid == geteuid().as_raw()
         && Mode::from_raw_mode(status.st_mode) & (Mode::RWXU | Mode::RWXG | Mode::RWXO) == Mode::RWXU
 }
 
 /// Returns the path of the `aside` directory of every worker on this host. Cleaning moves the files of ended jobs there
-/// to be deleted.
+/// to be deleted. The result also has the directories that serve this purpose next to a pool's extra directories.
 pub(crate) fn all_pending_deletion_directories(host: &Host) -> io::Result<Vec<PathBuf>> {
-    let workers = fs::read_dir(host.state().join("workers"))?;
-    workers.map(|worker| Ok(worker?.path().join("aside"))).collect()
+    let mut all = Vec::new();
+    for worker in fs::read_dir(host.state().join("workers"))? {
+        let worker = worker?.path();
+        let is_agents = |path: &PathBuf| rustix::fs::lstat(path).is_ok_and(|status| is_private_directory(&status));
+        all.extend(read_siblings(&worker).into_iter().filter(is_agents));
+        all.push(worker.join("aside"));
+    }
+    Ok(all)
+}
+
+/// Records a directory next to one of the worker's extra directories, so that its contents are deleted too.
+pub(crate) fn record_sibling(worker: &WorkerPaths, sibling: &Path) -> io::Result<()> {
+    let mut siblings = read_siblings(&worker.folder());
+    if siblings.insert(sibling.to_path_buf()) {
+        record::write(&worker.folder().join(SIBLINGS_FILE), &siblings)
+    } else {
+        Ok(())
+    }
+}
+
+fn read_siblings(worker_directory: &Path) -> BTreeSet<PathBuf> {
+    record::read(&worker_directory.join(SIBLINGS_FILE)).ok().flatten().unwrap_or_default()
 }
 
 /// Moves a directory into the worker's `aside` directory, whose contents are deleted in the background.

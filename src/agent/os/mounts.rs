@@ -35,6 +35,28 @@ pub(crate) fn read() -> io::Result<Vec<Mount>> {
     read_table("/proc/self/mountinfo")
 }
 
+/// Returns the ID and the mount of the root directory of a process, given by its name in /proc. Two mount namespaces
+/// never share an ID. Returns `None` if that directory is not a mount point, as in most chroots.
+pub(crate) fn root_of(process: &str) -> io::Result<Option<(Vec<u8>, Mount)>> {
+    let table = kernel::read(format!("/proc/{process}/mountinfo"))?;
+    let id = |line: &[u8]| line.split(|byte| *byte == b' ').next().map(<[u8]>::to_vec);
+    let mounts = table.split(|byte| *byte == b'\n').filter_map(|line| id(line).zip(parse(line)));
+    Ok(mounts.filter(|(_, mount)| mount.point == Path::new("/")).last())
+}
+
+/// Returns `true` if `directory` or a part of it is bind-mounted in the mount namespace of any of these processes.
+pub(crate) fn is_bind_source(directory: &Path, pids: impl Iterator<Item = i32>) -> io::Result<bool> {
+    let own = read()?;
+    let parents = own.iter().filter_map(|mount| Some((mount, directory.strip_prefix(&mount.point).ok()?)));
+    let Some((parent, rest)) = parents.max_by_key(|(mount, _)| mount.point.as_os_str().len()) else { return Ok(false) };
+    let in_filesystem = parent.root.join(rest);
+
+    let namespace = |pid: i32| Some((std::fs::read_link(format!("/proc/{pid}/ns/mnt")).ok()?, pid));
+    let namespaces: BTreeMap<_, _> = pids.filter_map(namespace).collect();
+    let mut all = namespaces.values().filter_map(|pid| read_table(format!("/proc/{pid}/mountinfo")).ok()).flatten();
+    Ok(all.any(|mount| mount.device == parent.device && mount.root.starts_with(&in_filesystem)))
+}
+
 fn read_table(path: impl AsRef<Path>) -> io::Result<Vec<Mount>> {
     Ok(kernel::read(path)?.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }

@@ -1,8 +1,8 @@
 //! Reports processes that use a worker's directories although they are outside its jobs' boundaries.
 //!
 //! Such a process may be an operator's shell, an editor, a service of the host that works for a job, or the work of a
-//! holder that uses SSH. These look alike, so they are never killed. A pool can end them in its `pre_clean` hook, or wait
-//! for them (see `cleanup/outside_processes.rs`).
+//! holder that uses SSH. These look alike, so they are never killed. The cleaning waits for those that use the pool's extra
+//! directories (see `cleanup/outside_processes.rs`).
 //!
 //! Open files are inspected only for recent processes, because inspecting those of all processes would take longer than
 //! the rest of the cleaning run. An older process is only found by its working directory.

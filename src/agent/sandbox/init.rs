@@ -111,6 +111,9 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
 
     match (&containment.root, &containment.view, spec.joins) {
         (Some(root), ..) => root.enter(),
+        (None, Some(view), _) if let Some(caller) = &containment.caller => {
+            view::enter_callers_view(view, caller, spec).and_then(|()| privileges::drop_privileges(containment))
+        }
         (None, Some(_), Some(first)) => {
             shared::enter_mount_and_ipc_namespaces(first).and_then(|()| privileges::drop_privileges(containment))
         }

@@ -3,6 +3,7 @@
 //! A supervisor derives this from the spec that the agent wrote, and passes it to the init process of the job's
 //! namespaces.
 
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -10,11 +11,13 @@ use std::path::PathBuf;
 use rustix::fs::{FileType, Gid, Mode, Uid};
 use serde::{Deserialize, Serialize};
 
+use super::caller::Caller;
 use super::root::LeaseRootFs;
 use super::view::FilesystemView;
 use crate::os::cpus::CpuLimit;
 use crate::os::memory_limit::MemoryLimit;
 use crate::os::process::Id;
+use crate::transfer::decode_argument;
 
 /// The isolation settings for a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +48,9 @@ pub(crate) struct Containment {
     /// file system view.
     #[serde(default)]
     pub(crate) root: Option<Box<LeaseRootFs>>,
+    /// The caller of `remuda enter`, if the job was entered. It replaces the settings for the user and privileges.
+    #[serde(default)]
+    pub(crate) caller: Option<Box<Caller>>,
 }
 
 impl Containment {
@@ -57,6 +63,7 @@ impl Containment {
 /// Everything needed to start a job's process.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ProcessSpec {
+    /// The command. For an entered job, it and `env` are encoded by `transfer::encode_argument`.
     pub(crate) command: Vec<String>,
     pub(crate) env: std::collections::BTreeMap<String, String>,
     pub(crate) work: PathBuf,
@@ -73,6 +80,16 @@ pub(crate) struct ProcessSpec {
     pub(crate) shared: Option<PathBuf>,
     /// The init process of the existing namespaces to join, if any.
     pub(crate) joins: Option<Id>,
+}
+
+impl ProcessSpec {
+    /// Returns the command and its environment, as the kernel gets them.
+    pub(super) fn command_and_env(&self) -> (Vec<OsString>, Vec<(OsString, OsString)>) {
+        let is_encoded = self.containment.caller.is_some();
+        let decode = |text: &String| if is_encoded { decode_argument(text.as_ref()) } else { text.into() };
+        let env = self.env.iter().map(|(name, value)| (decode(name), decode(value)));
+        (self.command.iter().map(decode).collect(), env.collect())
+    }
 }
 
 /// The job's ends of its standard streams. `stdin` is `None` if the job has no input.

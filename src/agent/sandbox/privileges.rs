@@ -5,7 +5,8 @@
 //!
 //! # Invariants
 //!
-//! * After [`drop_privileges`], no program that this process executes can gain a privilege that it does not have.
+//! * After [`drop_privileges`], no program that this process executes can gain a privilege that it does not have. For
+//!   an entered job, it can gain only those that its caller can.
 
 use std::io;
 
@@ -22,8 +23,12 @@ use super::keyrings;
 pub(crate) const UMASK: Mode = Mode::WGRP.union(Mode::WOTH);
 
 /// Sets the umask and limits that this process's children inherit. If `containment.privileges` is set, also permanently
-/// prevents them from gaining privileges.
+/// prevents them from gaining privileges. An entered job gets the limits of its caller instead.
 pub(crate) fn drop_privileges(containment: &Containment) -> io::Result<()> {
+    if let Some(caller) = &containment.caller {
+        return caller.apply_limits();
+    }
+
     // This is true if the job will run as a dedicated user.
     let own_user = containment.uid.is_some();
     rustix::process::umask(UMASK);
@@ -54,9 +59,14 @@ pub(super) fn disable_core_dumps() -> io::Result<()> {
 /// Switches this thread, and anything that it spawns, to this user and these supplementary groups, dropping all its
 /// privileges.
 pub(crate) fn become_user(uid: u32, groups: &[u32]) -> io::Result<()> {
+    set_thread_identity(uid, uid, groups)
+}
+
+/// Switches this thread like [`become_user`], for a user whose primary group is `gid`.
+pub(super) fn set_thread_identity(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
     let supplementary: Vec<Gid> = groups.iter().map(|group| Gid::from_raw(*group)).collect();
     let user = Uid::from_raw(uid);
-    let group = Gid::from_raw(uid);
+    let group = Gid::from_raw(gid);
     let result = rustix::thread::set_thread_groups(&supplementary)
         .and_then(|()| rustix::thread::set_thread_res_gid(group, group, group))
         .and_then(|()| rustix::thread::set_thread_res_uid(user, user, user));
@@ -71,7 +81,7 @@ fn set_limit(resource: Resource, limit: u64) -> io::Result<()> {
 }
 
 /// Removes all capabilities from programs executed later. This process keeps its own until it changes user.
-fn drop_capabilities(own_user: bool) -> io::Result<()> {
+pub(super) fn drop_capabilities(own_user: bool) -> io::Result<()> {
     let mut sets = rustix::thread::capabilities(None)?;
     if !sets.inheritable.is_empty() {
         sets.inheritable = CapabilitySet::empty();

@@ -192,7 +192,7 @@ fn open_namespace(init: Id, name: &str) -> io::Result<File> {
     Err(last_error)
 }
 
-fn enter(namespace: &File, kind: LinkNameSpaceType) -> io::Result<()> {
+pub(super) fn enter(namespace: &File, kind: LinkNameSpaceType) -> io::Result<()> {
     let entered = rustix::thread::move_into_link_name_space(namespace.as_fd(), Some(kind));
     entered.map_err(|error| io::Error::other(format!("enter {kind:?}: {error}")))
 }

@@ -23,6 +23,8 @@
 //! * Directories to expose are opened before anything is hidden, without following symlinks. Only the paths of
 //!   tools, which the operator names, may contain symlinks.
 
+mod entered;
+
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt;
@@ -34,6 +36,9 @@ use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::thread::UnshareFlags;
 use serde::{Deserialize, Serialize};
+
+pub(super) use entered::enter_callers_view;
+pub(crate) use entered::sibling_aside_directory;
 
 use super::privileges::UMASK;
 use super::{trial, user_names};
@@ -70,6 +75,9 @@ pub(crate) struct FilesystemView {
     /// The device nodes that the job must not open.
     #[serde(default)]
     pub(crate) hidden_devices: Vec<PathBuf>,
+    /// For an entered job, the pool's extra directories.
+    #[serde(default)]
+    pub(crate) folders: Vec<PathBuf>,
 }
 
 /// Enters new mount and IPC namespaces and builds the job's view of the file system in them. `uid` is the job's user,
@@ -77,12 +85,7 @@ pub(crate) struct FilesystemView {
 pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> io::Result<()> {
     // The job must be able to traverse the directories created here, whatever the agent's umask is.
     rustix::process::umask(UMASK);
-    super::unshare(UnshareFlags::NEWNS | UnshareFlags::NEWIPC)
-        .map_err(|error| path_error("unshare", Path::new("/"), error))?;
-    // Propagate mounts inward only, so that anything an operator unmounts does not stay busy in here.
-    let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
-    rustix::mount::mount_change("/", flags)
-        .map_err(|error| path_error("no propagation", Path::new("/"), error.into()))?;
+    unshare_mounts(UnshareFlags::NEWIPC)?;
 
     // Do this first, so that it also applies to any exposed directory that contains such a node.
     view.hidden_devices.iter().try_for_each(|node| disable_device(node))?;
@@ -95,14 +98,9 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
         shown.push((directory.clone(), clone_read_only(directory)?));
     }
     shown.sort_by(|(one, _), (two, _)| one.cmp(two));
-    let mut own = Vec::new();
-    for (point, name) in PRIVATE_DIRECTORIES {
-        if let Some(point) = resolve_directory(point) {
-            own.push((point, clone_mount_tree(&view.private.join(name))?));
-        }
-    }
+    let own = clone_private_directories(view)?;
     let memory = resolve_directory(SHARED_MEMORY_DIRECTORY);
-    let directories_to_hide = directories_to_hide(view, uid.is_some())?;
+    let directories_to_hide = directories_to_hide(view, |directory| uid.is_none() || directory.mode() & 0o001 != 0)?;
 
     for (point, clone_mount_tree) in &own {
         attach_mount(clone_mount_tree, point)?;
@@ -137,6 +135,25 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
         let point = if view.tools.contains(point) { &fs::canonicalize(point)? } else { point };
         attach_mount(clone_mount_tree, point)?;
     }
+    mount_kernel_file_systems()
+}
+
+/// Enters a new mount namespace, and the `other` new namespaces.
+fn unshare_mounts(other: UnshareFlags) -> io::Result<()> {
+    super::unshare(UnshareFlags::NEWNS | other).map_err(|error| path_error("unshare", Path::new("/"), error))?;
+    // Propagate mounts inward only, so that anything an operator unmounts does not stay busy in here.
+    let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
+    rustix::mount::mount_change("/", flags).map_err(|error| path_error("no propagation", Path::new("/"), error.into()))
+}
+
+/// Returns the mount point and a detached mount of each of the job's [`PRIVATE_DIRECTORIES`].
+fn clone_private_directories(view: &FilesystemView) -> io::Result<Vec<(PathBuf, OwnedFd)>> {
+    let existing = PRIVATE_DIRECTORIES.into_iter().filter_map(|(point, name)| Some((resolve_directory(point)?, name)));
+    existing.map(|(point, name)| Ok((point, clone_mount_tree(&view.private.join(name))?))).collect()
+}
+
+/// Mounts the file systems that show the job's message queues and processes.
+fn mount_kernel_file_systems() -> io::Result<()> {
     if let Some(queues) = resolve_directory(MQUEUE_DIRECTORY) {
         mount("mqueue", &queues, MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, "")?;
     }
@@ -145,15 +162,18 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
 
 /// Returns the directories to hide in a job's mount namespace, which include the agent's state directory.
 ///
-/// If the job runs as another user, an exposed directory may have ancestors that this user cannot enter. The outermost
+/// An exposed directory may have ancestors that the job's user cannot enter, according to `may_enter`. The outermost
 /// of those is hidden too. Nested results are dropped, since hiding a directory hides everything below it.
-fn directories_to_hide(view: &FilesystemView, runs_as_other_user: bool) -> io::Result<BTreeSet<PathBuf>> {
+fn directories_to_hide(
+    view: &FilesystemView,
+    may_enter: impl Fn(&fs::Metadata) -> bool,
+) -> io::Result<BTreeSet<PathBuf>> {
     let mut directories_to_hide = BTreeSet::from([view.hidden.clone()]);
-    for directory in view.shown.iter().chain(&view.tools).filter(|_| runs_as_other_user) {
+    for directory in view.shown.iter().chain(&view.tools) {
         let mut ancestors: Vec<&Path> = directory.ancestors().skip(1).collect();
         ancestors.reverse();
         for part in ancestors {
-            if fs::metadata(part).map_err(|error| path_error("way to", directory, error))?.mode() & 0o001 == 0 {
+            if !may_enter(&fs::metadata(part).map_err(|error| path_error("way to", directory, error))?) {
                 if part == Path::new("/") {
                     return Err(io::Error::new(
                         io::ErrorKind::PermissionDenied,

@@ -164,8 +164,8 @@ fn command_record(execution: &LeasePaths, spec: &ExecutionSpec) -> io::Result<Op
         execution.execution_id() == Some(RESULTS_EXECUTION_ID) && spec.helper == Some(HelperWork::Copy(Task::Results));
     let lossy = |word: &String| transfer::decode_argument(OsStr::new(word)).to_string_lossy().into_owned();
     let arguments = match &spec.helper {
-        None => truncate_arguments(spec.command.iter().cloned()),
-        Some(HelperWork::Command) => truncate_arguments(spec.command.iter().map(lossy)),
+        None if spec.containment.caller.is_none() => truncate_arguments(spec.command.iter().cloned()),
+        None | Some(HelperWork::Command) => truncate_arguments(spec.command.iter().map(lossy)),
         Some(HelperWork::Copy(_)) if is_results => spec.command.clone(),
         Some(HelperWork::Copy(_)) => return Ok(None),
     };

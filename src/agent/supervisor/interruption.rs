@@ -24,9 +24,10 @@ pub(super) fn mark_interrupted(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Returns `true` if the command was ended by a shutdown of its host or agent, rather than by the lease's holder.
-pub(super) fn was_interrupted(execution: &LeasePaths) -> bool {
-    execution.records().join(INTERRUPTED_MARKER).exists()
+/// Returns `true` if the command whose records are in `directory` was ended by a shutdown of its host or agent, rather
+/// than by the lease's holder.
+pub(super) fn was_interrupted(directory: &Path) -> bool {
+    directory.join(INTERRUPTED_MARKER).exists()
 }
 
 /// Marks the running commands of a lease as interrupted, before an agent that is shutting down ends them. The command

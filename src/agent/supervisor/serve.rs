@@ -24,11 +24,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use remuda_wire::agent::v1::EnterResponse;
 use remuda_wire::image::NOT_FOUND_IN_IMAGE;
 use rustix::process::{Signal, WaitOptions};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::caller_connection::CallerConnection;
 use super::claim::{ClaimedJob, ReservedRecords, claim_job, log_line};
 use super::commands::RESULTS_EXECUTION_ID;
 use super::deadlines::{EXIT_TIMED_OUT, LateOutputTimer, MIN_GRACE_PERIOD, TimeoutTimer};
@@ -108,6 +110,8 @@ struct Supervisor {
     out: OutputPump,
     err: OutputPump,
     input: JobInput,
+    /// The connection to the caller of an entered command, until the command has ended.
+    caller: Option<CallerConnection>,
     /// The counter of the job's out-of-memory kills, once the job's sandbox is ready.
     oom_watch: Option<OomWatch>,
     usage: UsageMeter,
@@ -148,6 +152,7 @@ impl Supervisor {
             out,
             err,
             input: JobInput::new(directory),
+            caller: None,
             oom_watch: None,
             usage: UsageMeter::new(lease, spec.group.as_ref().filter(|_| record.grouped), &spec.containment),
             slot: slots.exit,
@@ -163,13 +168,20 @@ impl Supervisor {
         let is_copy = matches!(spec.helper, Some(HelperWork::Copy(_)));
         this.expect_reader(is_copy && spec.execution.as_deref() != Some(RESULTS_EXECUTION_ID));
 
-        let prepare = || {
+        let mut prepare = || {
+            if spec.containment.caller.is_some() {
+                let (connection, streams) = CallerConnection::accept()?;
+                this.caller = Some(connection);
+                return Ok((spec.process_spec(lease, record.grouped, None)?, (streams, None)));
+            }
+
             let root = spec.containment.root.as_ref().map(|root| root.wait_until_ready()).transpose()?;
             let ends = match spec.terminal {
                 None => open_pipes(spec.input, spec.merge_output),
                 Some(size) => terminal::open_pseudo_terminal(size, root),
             };
-            io::Result::Ok((spec.process_spec(lease, record.grouped, root)?, ends?))
+            let (theirs, ours) = ends?;
+            io::Result::Ok((spec.process_spec(lease, record.grouped, root)?, (theirs, Some(ours))))
         };
         let prepared = prepare();
         this.oom_watch = prepared.is_ok().then(|| OomWatch::start(spec));
@@ -179,7 +191,7 @@ impl Supervisor {
             .and_then(|(spec, (theirs, ours))| Ok((sandbox::start_job_process(&spec, theirs)?, ours)));
         match started {
             Ok((started, ours)) => {
-                this.take_pipe_ends(ours, spec.terminal.is_some())?;
+                ours.map(|ours| this.take_pipe_ends(ours, spec.terminal.is_some())).transpose()?;
                 this.handle_job_started(started, &mut record)?;
                 this.timeout = spec.time_limit.map(|limit| TimeoutTimer::start(limit, Instant::now()));
                 // If this fails, the job can still be found as a descendant of this process.
@@ -273,6 +285,7 @@ impl Supervisor {
                     number => self.forward_signal(number),
                 },
                 number = signals.next() => self.forward_signal(number),
+                number = next_signal(self.caller.as_mut()) => self.forward_signal(number),
                 message = next_message(self.init.as_ref()) => self.handle_init_message(&message),
                 _ = sample_timer.tick() => self.usage.sample(),
                 _ = poll_timer.tick(), if is_output_blocked || self.input.is_open() || self.pending_exit.is_some() => {
@@ -335,7 +348,8 @@ impl Supervisor {
         let deadline = ending.timer.deadline();
         if self.is_output_open() && now < deadline {
             self.ending = Some(ending);
-            return Some(deadline);
+            // The filters of an entered command need not be children of this process, so their exit is not announced.
+            return Some(if self.caller.is_some() { now + limits::TEARDOWN_POLL_INTERVAL } else { deadline });
         }
 
         // Clients stop reading at the exit status, so background processes must not wait for them.
@@ -351,7 +365,10 @@ impl Supervisor {
     }
 
     fn is_output_open(&self) -> bool {
-        self.out.pipe.is_some() || self.err.pipe.is_some()
+        let has_filter = |caller: &CallerConnection| {
+            self.job_processes().is_ok_and(|all| all.iter().any(|process| caller.is_filter(process)))
+        };
+        self.out.pipe.is_some() || self.err.pipe.is_some() || self.caller.as_ref().is_some_and(has_filter)
     }
 
     fn output_bytes(&self) -> u64 {
@@ -433,12 +450,29 @@ impl Supervisor {
     /// Writes the exit status to disk. A failed write is retried later, and the supervisor keeps reaping in the
     /// meantime.
     fn record_exit(&mut self) {
-        if let Some(exit) = &self.pending_exit {
-            match self.slot.fill(exit, true) {
-                Ok(()) => self.pending_exit = None,
-                Err(error) => log_line(&format!("exit.json cannot be written yet: {error}")),
-            }
+        let Some(exit) = &self.pending_exit else { return };
+        // Look before the record is written, because the agent then ends the lease.
+        let response = self.caller.is_some().then(|| self.response_for_caller(exit));
+
+        match self.slot.fill(exit, true) {
+            Ok(()) => self.pending_exit = None,
+            Err(error) => log_line(&format!("exit.json cannot be written yet: {error}")),
         }
+        if let Some((caller, response)) = self.caller.take().zip(response) {
+            caller.respond(&response);
+        }
+    }
+
+    /// Describes the end of an entered command. One that was asked to stop may exit with 0, although it is unfinished.
+    fn response_for_caller(&self, exit: &Exit) -> EnterResponse {
+        let error = if interruption::was_interrupted(&self.folder) {
+            "the command was interrupted, because its host or agent was shut down"
+        } else if self.lease.join("stop").exists() {
+            "the command was stopped, because its lease has ended"
+        } else {
+            return EnterResponse { exit: Some(exit.to_proto()), error: String::new() };
+        };
+        EnterResponse { exit: None, error: error.to_owned() }
     }
 
     /// Closes the job's standard output. Writers get SIGPIPE, or SIGHUP on a terminal.
@@ -488,6 +522,14 @@ async fn next_message(init: Option<&NamespaceInit>) -> InitMessage {
     };
     match message {
         Some(message) => message,
+        None => std::future::pending().await,
+    }
+}
+
+/// Waits for the next signal from the caller of an entered command. Never returns if there is no caller.
+async fn next_signal(caller: Option<&mut CallerConnection>) -> u8 {
+    match caller {
+        Some(caller) => caller.next_signal().await,
         None => std::future::pending().await,
     }
 }

@@ -8,6 +8,8 @@
 //!
 //! * A supervisor's behavior depends only on its spec, whatever happens to the agent that wrote it.
 
+mod entered;
+
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::fd::AsFd;
@@ -204,14 +206,21 @@ pub(crate) fn has_prepared_execution(lease: &LeasePaths) -> io::Result<bool> {
 }
 
 /// Returns the isolation settings for a command. Reuses those of the lease's first command, or creates the job's
-/// directories if this is the first. `cache` is the name of the lease's cache, or empty if it has none.
+/// directories if this is the first.
 pub(super) fn containment_for_execution(
     lease: &LeasePaths,
     directories: &[PathBuf],
     root: Option<LeaseRootFs>,
-    cache: &str,
+    job: &JobSpec,
 ) -> io::Result<Containment> {
+    let caller = job.entered.as_ref().map(|entered| &entered.caller);
     if let Some(SharedLeaseSetup { mut containment, .. }) = read_shared_lease_setup(lease) {
+        if containment.caller.as_ref().map(|first| first.uid) != caller.map(|caller| caller.uid) {
+            return Err(io::Error::other("the job's earlier commands ran as another user"));
+        }
+        if let Some(caller) = caller {
+            return Ok(Containment { caller: Some(Box::new(caller.clone())), ..containment });
+        }
         if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
             // The environment refers to these paths. Records written by commit 23df20b lack them, and their namespaces
             // cannot be joined.
@@ -221,9 +230,10 @@ pub(super) fn containment_for_execution(
         return Ok(containment);
     }
 
-    let containment = match root {
-        Some(root) => create_job_directories_for_root(lease, root)?,
-        None => create_job_directories(lease, directories, cache)?,
+    let containment = match (caller, root) {
+        (Some(caller), _) => entered::create_directories(lease, directories, caller)?,
+        (None, Some(root)) => create_job_directories_for_root(lease, root)?,
+        (None, None) => create_job_directories(lease, directories, &job.cache)?,
     };
     if lease.execution_id().is_some() {
         let shared_setup = SharedLeaseSetup { folders: directories.to_vec(), containment: containment.clone() };
@@ -250,7 +260,12 @@ pub(super) fn build_execution_spec(
         (None, None) => lease.short_paths(),
     };
 
-    let mut env = build_job_environment(lease, job, &directories, &paths, &containment)?;
+    let (mut env, work) = if job.entered.is_some() {
+        entered::environment_and_directory(lease, job, &directories, &containment)?
+    } else {
+        let work = if job.folder.is_empty() { paths.work.clone() } else { paths.work.join(&job.folder) };
+        (build_job_environment(lease, job, &directories, &paths, &containment)?, work)
+    };
     let mut output_bytes = lease.roots().host().launcher().output_bytes();
     if lease.execution_id() == Some(commands::RESULTS_EXECUTION_ID) {
         let limit = output_bytes.saturating_mul(RESULT_FILES_LIMIT_FACTOR);
@@ -279,7 +294,7 @@ pub(super) fn build_execution_spec(
         stop_grace: job.stop_grace,
         skips_late_output: job.skips_late_output,
         output_bytes: if job.terminal.is_some() { output_bytes.min(TERMINAL_OUTPUT_BYTES) } else { output_bytes },
-        work: if job.folder.is_empty() { paths.work } else { paths.work.join(&job.folder) },
+        work,
         folders: directories,
         group: lease.group().map(|group| group.path().to_path_buf()),
         subreaper_record: Some(lease.roots().subreaper_record_prefix(lease.epoch())),
@@ -382,29 +397,37 @@ fn build_job_environment(
         env.insert("TERM".to_owned(), name.to_owned());
     }
 
-    env.extend(roots.host().job_defaults().metadata_variables(roots.worker()));
-    let named: Result<Vec<String>, _> = directories.iter().map(|directory| path_to_string(directory)).collect();
     let has_own_disk = root.is_some_and(|root| root.size_bytes > 0);
+    let outcome = if has_own_disk { root::OUTCOME_FILE_FOR_SEPARATE_DISK.into() } else { outcome_file(&paths.work) };
+    env.extend(lease_variables(lease, &job.job, directories, &paths.work, &outcome)?);
+    env.insert("TMPDIR".to_owned(), path_to_string(&paths.tmp)?);
+    env.extend(job.visit.clone().map(|mark| (VISITOR_PROCESS_ENV_VARIABLE.to_owned(), mark)));
+    Ok(env)
+}
+
+/// Returns the variables that describe a lease to its job. `outcome` is the file for declaring the worker unfit.
+fn lease_variables(
+    lease: &LeasePaths,
+    job: &str,
+    directories: &[PathBuf],
+    work: &Path,
+    outcome: &Path,
+) -> io::Result<BTreeMap<String, String>> {
+    let roots = lease.roots();
+    let named: Result<Vec<String>, _> = directories.iter().map(|directory| path_to_string(directory)).collect();
     let ours = [
-        ("TMPDIR", path_to_string(&paths.tmp)?),
         ("REMUDA_WORKER", roots.worker().to_owned()),
         ("REMUDA_EPOCH", lease.epoch().to_string()),
-        ("REMUDA_JOB", job.job.clone()),
-        ("REMUDA_FOLDER", path_to_string(&paths.work)?),
-        (
-            "REMUDA_OUTCOME",
-            if has_own_disk {
-                root::OUTCOME_FILE_FOR_SEPARATE_DISK.to_owned()
-            } else {
-                path_to_string(&outcome_file(&paths.work))?
-            },
-        ),
+        ("REMUDA_JOB", job.to_owned()),
+        ("REMUDA_FOLDER", path_to_string(work)?),
+        ("REMUDA_OUTCOME", path_to_string(outcome)?),
         ("REMUDA_FOLDERS", named?.join(":")),
         (MARK, lease.mark()),
     ];
-    env.extend(ours.map(|(name, value)| (name.to_owned(), value)));
-    env.extend(job.visit.clone().map(|mark| (VISITOR_PROCESS_ENV_VARIABLE.to_owned(), mark)));
-    Ok(env)
+
+    let mut variables = roots.host().job_defaults().metadata_variables(roots.worker());
+    variables.extend(ours.map(|(name, value)| (name.to_owned(), value)));
+    Ok(variables)
 }
 
 fn path_to_string(path: &Path) -> io::Result<String> {
@@ -449,15 +472,11 @@ pub(super) fn create_job_directories(
         short_paths: paths.ends,
         tools: host.job_defaults().tools(),
         hidden_devices: lease.roots().hidden_devices(),
+        folders: Vec::new(),
     });
 
     if view.is_some() {
-        for (_, name) in PRIVATE_DIRECTORIES {
-            let directory = lease.folder().join(name);
-            fs::create_dir_all(&directory)?;
-            let mode = Mode::RWXU | Mode::RWXG | Mode::RWXO | Mode::SVTX;
-            rustix::fs::chmod(&directory, mode)?;
-        }
+        create_private_directories(lease)?;
     }
 
     Ok(Containment {
@@ -471,6 +490,16 @@ pub(super) fn create_job_directories(
         cpus: lease.roots().cpu_limit(),
         ..Containment::default()
     })
+}
+
+/// Creates the directories that a job with namespaces sees as /tmp and /var/tmp.
+fn create_private_directories(lease: &LeasePaths) -> io::Result<()> {
+    for (_, name) in PRIVATE_DIRECTORIES {
+        let directory = lease.folder().join(name);
+        fs::create_dir_all(&directory)?;
+        rustix::fs::chmod(&directory, Mode::RWXU | Mode::RWXG | Mode::RWXO | Mode::SVTX)?;
+    }
+    Ok(())
 }
 
 /// Creates the directories of a job that runs in a fresh root file system, and returns its isolation settings.
@@ -496,17 +525,17 @@ pub(crate) fn chown_extra_directories(
 ) -> io::Result<Vec<PathBuf>> {
     let mut existing = Vec::new();
     for directory in directories {
-        if chown_extra_directory(directory, uid, worker_paths.host().capabilities().openat2)? {
+        if chown_extra_directory(directory, uid.zip(uid), worker_paths.host().capabilities().openat2)? {
             existing.push(directory.clone());
         }
     }
     Ok(existing)
 }
 
-/// Makes the worker's user the owner of an extra directory, creating it if its parent exists. Returns `false` if the
+/// Gives an extra directory to the user and group in `owner`, creating it if its parent exists. Returns `false` if the
 /// directory does not exist.
-fn chown_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> io::Result<bool> {
-    if uid.is_none() && directory.is_dir() {
+fn chown_extra_directory(directory: &Path, owner: Option<(u32, u32)>, openat2: bool) -> io::Result<bool> {
+    if owner.is_none() && directory.is_dir() {
         return Ok(true);
     }
 
@@ -518,9 +547,9 @@ fn chown_extra_directory(directory: &Path, uid: Option<u32>, openat2: bool) -> i
         Err(error) => return Err(error.into()),
     }
 
-    let Some(uid) = uid else { return Ok(directory.is_dir()) };
+    let Some((uid, gid)) = owner else { return Ok(directory.is_dir()) };
     let Some(opened) = open::open_directory(directory, openat2)? else { return Ok(false) };
-    match rustix::fs::fchown(&opened, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid))) {
+    match rustix::fs::fchown(&opened, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid))) {
         // The filesystem is read-only or manages owners elsewhere. Its permissions are up to the operator.
         Ok(()) | Err(Errno::PERM | Errno::ROFS | Errno::INVAL) => Ok(true),
         Err(error) => Err(error.into()),

@@ -17,6 +17,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::cleanup::background_deletion;
 use crate::cleanup::caches::CacheTrimmer;
+use crate::directories::lease_folders;
 use crate::host::{Host, WorkerPaths, oom};
 use crate::processes::{Target, spawn_blocking_in_span};
 use crate::residue::{baseline, rechecks};
@@ -38,6 +39,11 @@ pub trait Cleaner: Send + Sync + 'static {
         assigned: &CleaningRun,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>>;
+
+    /// Resolves when a run may be queued. Until then, it occupies none of the agent's cleaning slots.
+    fn ready(&self, _worker: &str, _assigned: &CleaningRun) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
 
     /// Called when the registry has accepted a run's receipt, which means that the worker was clean and healthy.
     fn accepted(&self, _worker: &str, _run: u64, _receipt: &v1::CleaningReceipt) {}
@@ -191,14 +197,24 @@ impl Cleaner for HostCleaner {
             }
 
             let target = Target { roots: roots.clone(), run, job, epoch };
-            let receipt = cleanup::run(&plan, &target, Some(&templates), cancel.clone()).await;
+            let extended = plan_for_lease(&plan, &target);
+            let receipt = cleanup::run(&extended, &target, Some(&templates), cancel.clone()).await;
             if let Ok(receipt) = &receipt
                 && let Err(error) = oom::report(&roots, run, oom_kills_in(receipt))
             {
                 tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
             }
 
-            let records_paths = is_lease_only && receipt.as_ref().is_ok_and(reports_clean_worker);
+            let is_clean = receipt.as_ref().is_ok_and(reports_clean_worker);
+            if is_clean
+                && plan.steps.iter().any(|step| step.kind() != Kind::Stop)
+                && let Err(error) = lease_folders::replace(&roots, &plan.folders)
+            {
+                tracing::error!(worker, %error, "cannot record cleaning.folders");
+                return None;
+            }
+
+            let records_paths = is_lease_only && is_clean;
             if records_paths
                 && let Err(error) = run_blocking(external_jobs::record_clean_directories, &roots, &plan).await
             {
@@ -206,7 +222,7 @@ impl Cleaner for HostCleaner {
                 return None;
             }
 
-            if !cancel.is_cancelled() && receipt.as_ref().is_ok_and(reports_clean_worker) {
+            if !cancel.is_cancelled() && is_clean {
                 templates.prepare_next_root(&plan, &target);
             }
             caches.request_trim(&roots, plan.cache_bytes);
@@ -215,8 +231,19 @@ impl Cleaner for HostCleaner {
         })
     }
 
+    fn ready(&self, worker: &str, assigned: &CleaningRun) -> BoxFuture<'static, ()> {
+        let roots = assigned.plan.starts_after_processes.then(|| self.host.roots(worker).ok()).flatten();
+        let CleaningRun { run, epoch, job_id: job, plan, .. } = assigned.clone();
+        Box::pin(async move {
+            if let Some(target) = roots.map(|roots| Target { roots, run, job, epoch }) {
+                cleanup::wait_for_outside_processes(&plan_for_lease(&plan, &target), &target).await;
+            }
+        })
+    }
+
     fn retired(&self, worker: &str) {
         if let Ok(roots) = self.host.roots(worker) {
+            let _ = roots.claim_directories(&[]);
             self.caches.request_trim(&roots, 0);
             if let Err(error) = lease::discard_unused_roots(&roots) {
                 tracing::warn!(
@@ -268,6 +295,12 @@ impl Cleaner for HostCleaner {
         let known = passed.entry(worker.to_owned()).or_default();
         *known = token.max(*known);
     }
+}
+
+/// Returns the plan to run, which also covers the directories of the lease that the run cleans up after.
+fn plan_for_lease(plan: &Arc<v1::CleaningPlan>, target: &Target) -> Arc<v1::CleaningPlan> {
+    let extended = (target.epoch != 0).then(|| lease_folders::extend_plan(&target.roots, plan)).flatten();
+    extended.map_or_else(|| Arc::clone(plan), Arc::new)
 }
 
 async fn run_blocking(

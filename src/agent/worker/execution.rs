@@ -15,13 +15,13 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use remuda_wire::agent::v1::attach_execution_response::Part;
 use remuda_wire::agent::v1::execution_service_server::ExecutionService;
 use remuda_wire::agent::v1::{
-    AttachExecutionRequest, AttachExecutionResponse, ExecuteRequest, ExecuteResponse, ExitStatus, GetExecutionRequest,
-    GetExecutionResponse, LeaseProof, OutOfMemory, PrepareRootRequest, PrepareRootResponse, RemoveOutputRequest,
+    AttachExecutionRequest, AttachExecutionResponse, ExecuteRequest, ExecuteResponse, GetExecutionRequest,
+    GetExecutionResponse, LeaseProof, PrepareRootRequest, PrepareRootResponse, RemoveOutputRequest,
     RemoveOutputResponse, ResizeTerminalRequest, ResizeTerminalResponse, SignalExecutionRequest,
     SignalExecutionResponse, WriteInputRequest, WriteInputResponse,
 };
@@ -42,6 +42,7 @@ use crate::worker::{WorkerHandle, Workers};
 mod authorize;
 mod check;
 mod detached;
+mod entered;
 mod grant;
 mod input;
 mod logs;
@@ -150,7 +151,7 @@ impl Executions {
     }
 
     /// Recovers after an agent restart. Kills the commands that were started by callers other than the lease's holder,
-    /// because nothing monitors their temporary access any more. Also resumes renewing the leases of detached jobs.
+    /// because nothing monitors their temporary access any more. Also resumes renewing the leases of detached and entered jobs.
     pub(crate) async fn resume(&self) {
         for handle in self.workers.handles() {
             // If the worker's directory cannot be read, there is nothing to resume. Its next cleaning run reports the
@@ -159,6 +160,7 @@ impl Executions {
             for epoch in roots.epochs().unwrap_or_default() {
                 self.kill_commands(&handle.name, epoch, supervisor::commands::VISITOR_COMMAND_ID_PREFIX).await;
                 self.resume_detached_job(&roots.lease(epoch));
+                self.resume_entered_commands(&roots.lease(epoch));
             }
         }
     }
@@ -306,7 +308,7 @@ impl ExecutionService for Executions {
         let at_end = exit.as_ref().map_or((0, 0), |exit| (exit.stdout_bytes, exit.stderr_bytes));
         Ok(Response::new(GetExecutionResponse {
             running: exit.is_none(),
-            exit: exit.as_ref().map(exit_to_proto),
+            exit: exit.as_ref().map(Exit::to_proto),
             stdout_bytes: stdout.max(at_end.0),
             stderr_bytes: stderr.max(at_end.1),
         }))
@@ -386,24 +388,5 @@ async fn run_blocking_io<T: Send + 'static>(
         Ok(Ok(done)) => Ok(done),
         Ok(Err(error)) => Err(internal_error(&error)),
         Err(error) => Err(internal_error(&io::Error::other(error))),
-    }
-}
-
-fn exit_to_proto(exit: &Exit) -> ExitStatus {
-    let took = prost_types::Duration::try_from(exit.took.min(Duration::from_secs(1 << 40)));
-    let code = exit.code;
-    let signal = exit.signal;
-    let failure = exit.failure.clone();
-    let out_of_memory =
-        exit.out_of_memory.map(|oom| OutOfMemory { kills: oom.kills, limit_bytes: oom.limit_bytes.unwrap_or(0) });
-    ExitStatus {
-        code,
-        signal,
-        failure,
-        took: took.ok(),
-        stdin_bytes: exit.stdin_bytes,
-        out_of_memory,
-        output_left_open: exit.output_left_open,
-        exceeded_timeout: exit.exceeded_timeout.and_then(|timeout| timeout.try_into().ok()),
     }
 }

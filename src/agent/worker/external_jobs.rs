@@ -19,15 +19,7 @@ pub(super) fn record_clean_directories(worker_paths: &WorkerPaths, plan: &Cleani
         return Ok(());
     }
 
-    let directories = real_paths(worker_paths, plan)?;
-    for missing in directories.iter().filter_map(|directory| directory.parent()).filter(|parent| !parent.exists()) {
-        tracing::warn!(
-            worker = worker_paths.worker(),
-            directory = %missing.display(),
-            "a parent directory in cleaning.folders does not exist, so nothing was cleaned there"
-        );
-    }
-    links::record_real_paths(worker_paths, &plan.folders, &directories)
+    links::record_real_paths(worker_paths, &plan.folders, &real_paths(worker_paths, plan)?)
 }
 
 /// Accepts the current symlinks and mounts as the operator's. The worker must have had no job since it was last clean.

@@ -10,8 +10,9 @@
 //!
 //! * Nothing is recorded on a retry, because the job may already have started and changed the worker.
 
-use crate::directories::{caches, links};
+use crate::directories::{caches, lease_folders, links};
 use crate::host::LeasePaths;
+use crate::host::last_job::{self, JobStart};
 use crate::residue::baseline;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome};
 use crate::transfer::Task;
@@ -29,8 +30,11 @@ pub(crate) async fn start_job(lease: &LeasePaths, job: &JobSpec) -> Result<Start
     let is_first_command = !supervisor::has_prepared_execution(lease)?;
     let lease = &lease.with_current_uid(is_first_command, &directories)?;
 
+    lease_folders::add(lease.roots(), &job.folders)?;
     if is_first_command {
         lease.roots().share().check_devices()?;
+        let shares_tmp = job.entered.is_some() && !lease.roots().host().capabilities().namespaces;
+        last_job::record(lease, if shares_tmp { JobStart::EnteredWithoutNamespaces } else { JobStart::Inside })?;
         // A directory that the job finds must be in the baseline, or its changes to the mode would become permanent.
         supervisor::chown_extra_directories(lease.roots(), &directories, None)?;
         baseline::update_baseline_before_job(lease.roots(), &directories)?;

@@ -151,11 +151,14 @@ impl WorkerStateMachine {
     /// Returns `true` if the cleaning run only checks an idle worker. Such a run has no job to clean up after and
     /// should finish quickly.
     pub(crate) fn is_idle_check(&self, run_token: u64) -> bool {
+        self.assigned_run(run_token).is_some_and(|run| run.cause == IDLE_CHECK_CAUSE)
+    }
+
+    /// Returns the cleaning run with this token, if it is still assigned.
+    pub(crate) fn assigned_run(&self, run_token: u64) -> Option<&CleaningRun> {
         match &self.desired {
-            DesiredState::Run { cleaning_run, .. } => {
-                cleaning_run.run == run_token && cleaning_run.cause == IDLE_CHECK_CAUSE
-            }
-            DesiredState::Idle | DesiredState::Lease(_) => false,
+            DesiredState::Run { cleaning_run, .. } => Some(cleaning_run).filter(|run| run.run == run_token),
+            DesiredState::Idle | DesiredState::Lease(_) => None,
         }
     }
 

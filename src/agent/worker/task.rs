@@ -16,6 +16,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
 use remuda_wire::v1;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -256,9 +257,14 @@ impl WorkerTask {
         let pool = self.pool.clone();
         let inputs = self.inputs.clone();
         let is_idle_check = self.machine.is_idle_check(run_token);
+        let ready = self.machine.assigned_run(run_token).map(|run| context.cleaner.ready(&self.name, run));
         self.context.tasks.spawn(async move {
+            let acquire = async {
+                OptionFuture::from(ready).await;
+                context.slots.acquire(&pool, is_idle_check).await
+            };
             let slot = tokio::select! {
-                slot = context.slots.acquire(&pool, is_idle_check) => slot,
+                slot = acquire => slot,
                 () = cancel.cancelled() => return,
             };
             if let Some(inputs) = inputs.upgrade() {

@@ -17,7 +17,7 @@ pub(super) const MAX_HELP_WIDTH: usize = 110;
 const COMMAND_GROUPS: [(&str, &[&str]); 8] = [
     ("Run jobs", &["run", "exec", "shell", "cp", "runners"]),
     ("Manage jobs", &["jobs", "logs", "stop", "fetch"]),
-    ("Hold a worker across commands", &["acquire", "renew", "return"]),
+    ("Hold a worker across commands", &["acquire", "enter", "renew", "return"]),
     ("Connect to a cluster", &["login", "logout"]),
     ("Manage pools and workers", &["pool", "worker", "hosts", "returns", "events", "traces", "needs", "console"]),
     ("Administer the cluster", &["cluster", "account", "cert", "backup", "recover", "bench"]),

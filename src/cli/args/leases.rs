@@ -1,4 +1,5 @@
-//! Arguments of the commands that lease and use workers: `run`, `exec`, `shell`, `cp`, `acquire`, `renew` and `return`.
+//! Arguments of the commands that lease and use workers: `run`, `exec`, `shell`, `cp`, `acquire`, `enter`, `renew` and
+//! `return`.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -296,6 +297,24 @@ pub(crate) struct RenewArgs {
     pub(crate) ttl: Option<Duration>,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct EnterArgs {
+    /// Worker on this host, as POOL/WORKER or its ID. Optional if you give a lease file
+    #[arg(value_name = "WORKER", required_unless_present = "lease_file")]
+    pub(crate) worker: Option<String>,
+    /// Name of the job that holds WORKER. You need permission to stop the job, or its lease file
+    #[arg(long, required_unless_present = "lease_file")]
+    pub(crate) job: Option<String>,
+    #[command(flatten)]
+    pub(crate) file: LeaseFileArgs,
+    /// Keep the lease when the command ends, so that a further command can follow
+    #[arg(long)]
+    pub(crate) keep: bool,
+    /// Command to run, with its arguments. To use pipes or variables, run a shell: -- sh -c '...'
+    #[arg(last = true, required = true, value_name = "CMD")]
+    pub(crate) command: Vec<OsString>,
+}
+
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum OutcomeArg {
     /// The job succeeded. The worker is cleaned and leased again
@@ -324,9 +343,10 @@ pub(crate) struct ReturnArgs {
     /// its cleaning waits for that holder to stop
     #[arg(long)]
     pub(crate) work_stopped: bool,
-    /// How the job ended, and whether the worker can be used again
-    #[arg(long, default_value = "success", ignore_case = true)]
-    pub(crate) outcome: OutcomeArg,
+    /// How the job ended, and whether the worker can be used again. Defaults to failure if --exit-code is not 0, and
+    /// otherwise to success
+    #[arg(long, ignore_case = true)]
+    pub(crate) outcome: Option<OutcomeArg>,
     /// Exit status of the job, or 128 + N for signal N. The pool's faults.exit_codes setting can treat certain statuses
     /// as a sign that the worker is broken. A Windows status outside 0 to 255 is recorded as a plain failure
     #[arg(long, value_name = "STATUS", allow_negative_numbers = true, value_parser = value_parsers::parse_exit_status)]

@@ -14,7 +14,7 @@ use crate::error::{self, Failure};
 use crate::output::streams;
 
 /// The subcommands that exit with the status of the command they run.
-const STATUS_FORWARDING_COMMANDS: [&str; 3] = ["run", "exec", "shell"];
+const STATUS_FORWARDING_COMMANDS: [&str; 4] = ["run", "exec", "shell", "enter"];
 /// How many arguments of `remuda exec` are searched for the start of the remote command when no `--` marks it.
 const MAX_ARGS_BEFORE_COMMAND: usize = 16;
 

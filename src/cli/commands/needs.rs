@@ -11,9 +11,6 @@ pub(crate) async fn list_problems_needing_attention(context: &Context) -> Result
     let client = context.client()?;
     let response = client.request(ListNeedsRequest::default()).await?;
     output::print(context.output, &response)?;
-    for advice in response.advice.iter().filter(|advice| advice.kind == "OUTSIDE_PROCESSES") {
-        output::outside_processes::warn(&advice.worker, &advice.detail);
-    }
 
     let mut problems = match response.needs.len() {
         0 => Vec::new(),

@@ -36,7 +36,8 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
         print_note(format_args!("remuda: status {status} is above 255, so it counts as a failure without a number"));
     }
 
-    let may_declare = args.exit_code.is_some() || matches!(args.outcome, OutcomeArg::Broken | OutcomeArg::DoNotReuse);
+    let may_declare =
+        args.exit_code.is_some() || matches!(args.outcome, Some(OutcomeArg::Broken | OutcomeArg::DoNotReuse));
     if args.no_wait {
         begun.report_without_waiting(&client, context.output).await
     } else {
@@ -155,11 +156,12 @@ fn return_options(args: &ReturnArgs) -> ReturnOptions {
         .no_wait()
 }
 
-fn job_outcome(outcome: OutcomeArg) -> JobOutcome {
+fn job_outcome(outcome: Option<OutcomeArg>) -> JobOutcome {
     match outcome {
-        OutcomeArg::Success => JobOutcome::Success,
-        OutcomeArg::Failure => JobOutcome::Failure,
-        OutcomeArg::Broken => JobOutcome::Broken,
-        OutcomeArg::DoNotReuse => JobOutcome::DoNotReuse,
+        None => JobOutcome::Unspecified,
+        Some(OutcomeArg::Success) => JobOutcome::Success,
+        Some(OutcomeArg::Failure) => JobOutcome::Failure,
+        Some(OutcomeArg::Broken) => JobOutcome::Broken,
+        Some(OutcomeArg::DoNotReuse) => JobOutcome::DoNotReuse,
     }
 }

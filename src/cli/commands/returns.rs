@@ -30,7 +30,6 @@ pub(crate) async fn run_returns_command(context: &Context, command: ReturnsComma
         ReturnsCommand::Get(args) => {
             let name = resolve_return_name(&client, &args).await?;
             let ret = client.wait_return(&name, args.wait).await?;
-            output::outside_processes::warn_about_return(&ret);
             output::print(context.output, &v1::GetReturnResponse { header: None, ret: Some(ret) })
         }
     }

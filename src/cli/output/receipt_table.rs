@@ -12,7 +12,11 @@ use crate::output::formatting::{enum_label, format_duration, format_table, key_v
 pub(crate) fn format_receipt(receipt: &v1::CleaningReceipt) -> String {
     let result = |s: &v1::StepResult| {
         let outcome = enum_label(s.outcome().as_str_name(), "OUTCOME_");
-        let seen = if s.observed { "observed" } else { "not observed" };
+        let seen = match s.observed {
+            true if s.evidence.starts_with(remuda_wire::NOT_COVERED) => "partly observed",
+            true => "observed",
+            false => "not observed",
+        };
         vec![
             s.name.clone(),
             outcome,

@@ -22,7 +22,8 @@ const REUSED_ID_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of [`Client::return_worker_by_job`].
 ///
-/// By default the job is reported as successful, and the call waits up to five minutes for the worker to be cleaned.
+/// By default the job is reported as successful, unless it has a nonzero exit code. The call waits up to five minutes for
+/// the worker to be cleaned.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct ReturnOptions {
@@ -36,7 +37,7 @@ pub struct ReturnOptions {
 impl Default for ReturnOptions {
     fn default() -> Self {
         let wait = Some(limits::CLEANING_TIMEOUT);
-        Self { outcome: JobOutcome::Success, exit_code: None, epoch: None, work_stopped: false, wait }
+        Self { outcome: JobOutcome::Unspecified, exit_code: None, epoch: None, work_stopped: false, wait }
     }
 }
 

@@ -108,12 +108,14 @@ impl Entry<'_> {
             ReturnResult::Failed(reason.clone())
         };
 
-        if self.has_feature_level(limits::HOST_FAILURES_LEVEL) && self.state.host_of_agent(&worker.agent).is_some() {
+        let is_wait = worker.awaits_processes_for(&reason);
+        let is_managed = self.state.host_of_agent(&worker.agent).is_some();
+        if self.has_feature_level(limits::HOST_FAILURES_LEVEL) && is_managed && !is_wait {
             let since = worker.extensions().failing_since.unwrap_or(self.now());
             self.state.change_worker(id, |worker| worker.edit_extensions(|fields| fields.failing_since = Some(since)));
         }
 
-        let excused = self.record_failed_check(id, &reason);
+        let excused = is_wait || self.record_failed_check(id, &reason);
         let next = self.state.change_worker(id, |worker| worker.pending_move.take());
         let (step, to, audit) = match next.map(|next| (next.then, next.by, next.audit)) {
             Some((TargetState::Retired, by, audit)) => {

@@ -292,7 +292,7 @@ impl Entry<'_> {
         self.new_cleaning_run(id, &spec, Step::Replace, run_result, |cleaning| cleaning.not_before = now);
     }
 
-    fn new_cleaning_run(
+    pub(super) fn new_cleaning_run(
         &mut self,
         id: &WorkerId,
         spec: &Arc<PoolSpec>,

@@ -33,6 +33,8 @@ pub(super) struct ReceiptEvaluation {
     /// The health thresholds that the worker has missed. It must pass them by the pool's recovery margin to count as
     /// healthy again.
     pub(super) missed: MissedThresholds,
+    /// Whether the worker is only unclean because outside processes still use its directories, which is no failure.
+    pub(super) is_wait: bool,
 }
 
 /// The settings and run details against which a cleaning receipt is evaluated.
@@ -73,7 +75,8 @@ pub(super) enum ReceiptSource {
 
 /// Evaluates a cleaning receipt against `criteria` and returns the verdict with its evidence.
 pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> ReceiptEvaluation {
-    let good = |verdict| ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed };
+    let good =
+        |verdict| ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed, is_wait: false };
     // Skip the health checks of an unclean worker, since they do not show the state that the next job would find.
     let unclean = outside_processes(receipt, criteria).or_else(|| evaluate_cleaning_steps(receipt, criteria));
     if let Some(unclean) = unclean.or_else(|| failed_custom_step(receipt, criteria)) {
@@ -97,7 +100,9 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCrite
 /// Returns a failing evaluation if the pool waits for outside processes, and the agent has found some or has not looked.
 /// A user-written agent does not know the pool's directories, so it is exempt.
 fn outside_processes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
-    let pool_waits = criteria.spec.waits_for_processes() && !criteria.spec.plan.folders.is_empty();
+    let is_wait = criteria.feature_level >= limits::PROCESS_WAIT_LEVEL;
+    let has_folders = !criteria.spec.plan.folders.is_empty();
+    let pool_waits = criteria.spec.waits_for_processes(criteria.feature_level) && (has_folders || is_wait);
     let is_exempt = criteria.stop_only.is_some() || criteria.source == ReceiptSource::CustomAgent;
     if !pool_waits || is_exempt {
         return None;
@@ -109,12 +114,19 @@ fn outside_processes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -
         Some(step) if !step.observed => (failed_step(), step.evidence),
         Some(_) => return None,
         // The agent does not look after an earlier step has failed.
-        None if evaluate_cleaning_steps(receipt, criteria).is_some() => return None,
+        None if !has_folders || evaluate_cleaning_steps(receipt, criteria).is_some() => return None,
         None => (failed_step(), OUTSIDE_PROCESSES_UNSUPPORTED),
     };
 
     let evidence = Some(Evidence(evidence.to_owned()));
-    Some(ReceiptEvaluation { verdict: Verdict::Unclean(reason), evidence, culprit: None, missed: criteria.missed })
+    let is_wait = is_wait && reason == MaintenanceReason::LeftoverProcesses;
+    Some(ReceiptEvaluation {
+        verdict: Verdict::Unclean(reason),
+        evidence,
+        culprit: None,
+        missed: criteria.missed,
+        is_wait,
+    })
 }
 
 /// Returns a failing evaluation for the first required cleaning step whose post-condition the agent did not observe, or
@@ -122,7 +134,13 @@ fn outside_processes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -
 fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     if receipt.generation != criteria.generation {
         let verdict = Verdict::Unclean(MaintenanceReason::CleaningFailed { step: "plan".into() });
-        return Some(ReceiptEvaluation { verdict, evidence: None, culprit: None, missed: criteria.missed });
+        return Some(ReceiptEvaluation {
+            verdict,
+            evidence: None,
+            culprit: None,
+            missed: criteria.missed,
+            is_wait: false,
+        });
     }
 
     let is_custom = criteria.source == ReceiptSource::CustomAgent;
@@ -153,7 +171,7 @@ fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<
             let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
             let culprit = Some(Culprit::Step(step.name.clone()));
             let verdict = Verdict::Unclean(maintenance_reason_for_step(step));
-            return Some(ReceiptEvaluation { verdict, evidence, culprit, missed: criteria.missed });
+            return Some(ReceiptEvaluation { verdict, evidence, culprit, missed: criteria.missed, is_wait: false });
         }
     }
     None
@@ -173,6 +191,7 @@ fn failed_custom_step(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) 
         evidence: Some(Evidence(failed.evidence.to_owned())),
         culprit: None,
         missed: criteria.missed,
+        is_wait: false,
     })
 }
 
@@ -204,7 +223,13 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Opt
             }
         };
         let evidence = seen.map(|seen| Evidence(seen.evidence.to_owned()));
-        Some(ReceiptEvaluation { verdict: Verdict::Unhealthy(reason), evidence, culprit, missed: criteria.missed })
+        Some(ReceiptEvaluation {
+            verdict: Verdict::Unhealthy(reason),
+            evidence,
+            culprit,
+            missed: criteria.missed,
+            is_wait: false,
+        })
     })
 }
 
@@ -222,6 +247,7 @@ fn failed_callback(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> 
         evidence: Some(Evidence(failed.evidence.to_owned())),
         culprit: None,
         missed: criteria.missed,
+        is_wait: false,
     })
 }
 
@@ -253,6 +279,7 @@ fn threshold_failure(miss: MissedMeasurement, criteria: ReceiptCriteria<'_>) -> 
         evidence: Some(Evidence::new(miss.description)),
         culprit: None,
         missed: criteria.missed,
+        is_wait: false,
     }
 }
 

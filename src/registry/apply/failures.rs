@@ -98,6 +98,9 @@ impl Entry<'_> {
     ) -> bool {
         let ReturnResult::Failed(reason) = result else { return false };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
+        if worker.awaits_processes_for(reason) {
+            return false;
+        }
         let generation = worker.cleaning().expect("a return only ends while its worker is Cleaning").generation;
         let spec = self.state.settings(&id.pool, generation).expect("the settings of open runs are kept");
         job_left_residue(reason, &spec.plan, receipt)

@@ -90,7 +90,7 @@ impl Entry<'_> {
 
         let claims = !lease.claimed;
         let agent_silent = worker.session.is_none();
-        let request = lease.request.clone().filter(|_| lease.renewed_at.is_none());
+        let request = lease.request.clone().filter(|request| lease.renewed_at.is_none() && !request.is_of_job());
         let now = self.now();
         self.state.change_worker(id, |worker| {
             if let WorkerState::Busy(lease) = &mut worker.state {
@@ -176,6 +176,10 @@ impl Entry<'_> {
             return Ok(Outcome::ReturnBegun { worker: id.clone(), return_id });
         }
 
+        if let Some(deferred) = self.defer_return(id, epoch, outcome, exit_code) {
+            return Ok(deferred);
+        }
+
         let reason = if work_stopped { "returned by job, and the work has stopped" } else { "returned by job" };
         let audit = Some(AuditInfo { actor, reason: reason.into(), at: self.now() });
         let details = LeaseEndDetails { outcome: Some(outcome), exit_code, audit, holder_stopped: work_stopped };
@@ -185,7 +189,12 @@ impl Entry<'_> {
 
     /// Returns the job outcome to record. This is the reported `outcome`, unless the pool's `faults.exit_codes` setting
     /// maps `exit_code` to a more severe one: that the worker is broken or must not be reused.
-    fn outcome_with_exit_code(&self, id: &WorkerId, outcome: JobOutcome, exit_code: Option<u8>) -> JobOutcome {
+    pub(super) fn outcome_with_exit_code(
+        &self,
+        id: &WorkerId,
+        outcome: JobOutcome,
+        exit_code: Option<u8>,
+    ) -> JobOutcome {
         outcome.and(exit_code.and_then(|code| self.spec(id).faults.exit_codes.get(&code)).copied())
     }
 
@@ -205,8 +214,9 @@ impl Entry<'_> {
 
     /// Ends a worker's lease and moves the worker to Cleaning, and on to Lost if its agent is disconnected. Returns the
     /// ID of the record that tracks the cleaning.
-    pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, end: LeaseEndDetails) -> Token {
+    pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, mut end: LeaseEndDetails) -> Token {
         let now = self.now();
+        self.close_entered_job(id, &mut end);
         let ended_job = self.ended_job(id, cause, &end);
         self.state.index_job_ids_of_lease(id, false);
         self.record_lease_start(id);
@@ -220,7 +230,7 @@ impl Entry<'_> {
         let acquired_as = self.state.acquired_as(lease);
         let labels = lease.job_labels.clone();
         let request = lease.request.as_ref();
-        let unclaimed = request.filter(|_| lease.renewed_at.is_none()).cloned();
+        let unclaimed = request.filter(|request| lease.renewed_at.is_none() || request.is_of_job()).cloned();
         // The failure of a preempted job does not count against the worker.
         let counted = end.outcome.filter(|outcome| *outcome != JobOutcome::Failure || !worker.is_making_way());
 
@@ -260,7 +270,7 @@ impl Entry<'_> {
     }
 
     /// Schedules the deletion of the response that is stored for retries of an acquire request, once its lease has been
-    /// renewed for the first time or has ended.
+    /// renewed for the first time or has ended. The response to an acquire by job is kept until the end.
     fn schedule_outcome_expiry(&mut self, request: Option<&crate::id::RequestId>) {
         let Some(request) = request else { return };
         let until = self.now() + limits::REQUEST_LINGER;

@@ -40,10 +40,13 @@ impl Entry<'_> {
         }
     }
 
-    /// Returns `true` if a worker is in Maintenance because of a failure of its pool or its host. Cleaning and
-    /// checking it again then does not count toward its limit on automatic retries.
+    /// Returns `true` if a worker is in Maintenance because of outside processes, or a failure of its pool or its host.
+    /// Cleaning and checking it again then does not count toward its limit on automatic retries.
     pub(super) fn is_retry_exempt_from_limit(&self, worker: &Worker) -> bool {
         let WorkerState::Maintenance(maintenance) = &worker.state else { return false };
+        if worker.awaits_processes_for(&maintenance.reason) {
+            return true;
+        }
         let Some(cause) = outage_cause(&maintenance.reason) else { return false };
         let check = self.state.failed_checks.get(&worker.id).filter(|check| check.cause == cause);
         check.is_some_and(|check| check.excused)

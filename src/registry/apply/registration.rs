@@ -287,8 +287,9 @@ impl Entry<'_> {
         let epoch: Token = lease.epoch;
         let interrupted: bool = lease.interrupted;
         let deadline = lease.deadline.min(self.now() + limits::INTERRUPTED_DEADLINE_MAX);
-        // The agent of a lease-only worker cannot see the job, so it must not shorten the holder's time.
-        let sees_job = !(self.needs_handover(worker) && self.has_feature_level(limits::SCHEDULERS_LEVEL));
+        // The agent of a lease-only worker sees only an entered job. Otherwise it must not shorten the holder's time.
+        let sees_job = !(self.needs_handover(worker) && self.has_feature_level(limits::SCHEDULERS_LEVEL))
+            || worker.extensions().entered.is_some();
         if was_silent {
             self.emit_worker_note(id, Note::AgentBack { epoch, session });
         }

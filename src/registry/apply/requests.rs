@@ -15,9 +15,12 @@
 //! ([`Applied::repeated`](super::Applied::repeated)). Repeated cleaning reports and session opens do the same, using
 //! the worker's or the agent's row.
 //!
+//! An acquire without a request ID gets one that stands for its job. It has no retry window: it is answered from its
+//! outcome while the job waits or holds its lease, and executed again otherwise.
+//!
 //! # Invariants
 //!
-//! * A request is never executed after its `not_after` time or below its client's `answered_below`.
+//! * A client's request is never executed after its `not_after` time or below its `answered_below`.
 //! * An outcome outlives its `not_after` time while its waiter exists or its grant has not been renewed.
 
 use crate::command::Command;
@@ -53,6 +56,9 @@ impl Entry<'_> {
         let Some(mark) = request.mark.as_ref().filter(|_| is_outcome_recorded(command)) else {
             return self.execute(command, None);
         };
+        if mark.id.is_of_job() {
+            return self.acquire_for_job(mark, command);
+        }
         match self.look_up_request(mark, command)? {
             RequestLookup::Answered(answer) => answer,
             RequestLookup::Unrecorded => self.execute(command, None),
@@ -62,6 +68,20 @@ impl Entry<'_> {
                 result
             }
         }
+    }
+
+    /// Executes an acquire that is identified by its job, unless that job already has a lease or a place in the queue.
+    fn acquire_for_job(&mut self, mark: &RequestMark, command: &Command) -> Result<Outcome, Refusal> {
+        self.require_feature_level(limits::ENTERED_JOBS_LEVEL)?;
+        match self.state.outcome(&mark.id).map(|row| self.state.first_answer(&mark.id, row)) {
+            Some(Ok(live)) => return Ok(live),
+            Some(Err(_)) => {}
+            None => self.check_outcome_capacity(&mark.id, 0)?,
+        }
+
+        let result = self.execute(command, Some(mark));
+        self.record_outcome(mark, &result);
+        result
     }
 
     /// Refuses a command if the cluster cannot accept writes. Before the cluster is initialized, only `Bootstrap` and
@@ -262,7 +282,7 @@ fn lease_end(worker: &Worker, epoch: Token) -> Option<LeaseEnd> {
 /// Returns `true` if the command ends a lease or a queued request. Such commands execute even if there is no room to
 /// store their response for retries.
 const fn releases_resources(command: &Command) -> bool {
-    matches!(command, Command::BeginReturn { .. } | Command::CancelAcquire { .. })
+    matches!(command, Command::BeginReturn { .. } | Command::ReturnAfterExit { .. } | Command::CancelAcquire { .. })
 }
 
 /// Returns `true` if the command's response is stored under its request ID, so that a retry can be answered from it.
@@ -275,6 +295,7 @@ fn is_outcome_recorded(command: &Command) -> bool {
         | Command::AcquireWorkers { .. }
         | Command::CancelAcquire { .. }
         | Command::BeginReturn { .. }
+        | Command::ReturnAfterExit { .. }
         | Command::UnfenceJobKey { .. }
         | Command::ResumeProbe { .. }
         | Command::Operate { .. } => true,
@@ -307,6 +328,7 @@ fn is_outcome_recorded(command: &Command) -> bool {
         | Command::RemoveAccount { .. }
         | Command::StopJob { .. }
         | Command::ReturnJob(_)
+        | Command::ReportEnteredJob { .. }
         | Command::VisitJob { .. }
         | Command::AskToMakeWay { .. }
         | Command::ManageHosts { .. }

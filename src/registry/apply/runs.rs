@@ -12,7 +12,8 @@ use crate::limits;
 use crate::model::failure_policy::Culprit;
 use crate::model::plan::{EncodedReceipt, ReceiptView};
 use crate::model::worker::{
-    Cause, Cleaning, ClosedRun, MaintenanceReason, ReasonClass, RunStage, StateKind, Step, Verdict, Worker, WorkerState,
+    AwaitedProcesses, Cause, Cleaning, ClosedRun, MaintenanceReason, ReasonClass, RunStage, StateKind, Step, Verdict,
+    Worker, WorkerState,
 };
 use crate::outcome::{Outcome, RunStatus};
 use crate::refusal::Refusal;
@@ -63,7 +64,10 @@ impl Entry<'_> {
         let spec = self.state.settings(&id.pool, cleaning.generation).expect("the settings of open runs are kept");
         let deadline = match stage {
             RunStage::Assigned => cleaning.deadline,
-            RunStage::Queued => now.max(not_before) + spec.cleaning.queue_max,
+            RunStage::Queued => {
+                let process_wait = worker.awaited_processes().map(|awaited| awaited.until).filter(|until| *until > now);
+                process_wait.unwrap_or(now.max(not_before) + spec.cleaning.queue_max)
+            }
             RunStage::Started => now + spec.cleaning.timeout,
         };
 
@@ -148,12 +152,12 @@ impl Entry<'_> {
         encoded: &EncodedReceipt,
         evaluation: ReceiptEvaluation,
     ) -> StateKind {
-        let ReceiptEvaluation { verdict, evidence, missed, .. } = evaluation;
+        let ReceiptEvaluation { verdict, evidence, missed, is_wait, .. } = evaluation;
         let receipt = encoded.view();
         let digest = encoded.digest();
 
-        // A run that only stops the job has checked nothing.
-        let checked_after_lease = cleaning.epoch.is_some() && verdict != Verdict::Stopped;
+        // A run that only stops the job, or that has to wait, has checked nothing.
+        let checked_after_lease = cleaning.epoch.is_some() && verdict != Verdict::Stopped && !is_wait;
         if checked_after_lease || !self.has_feature_level(limits::RETURN_STATISTICS_LEVEL) {
             self.state.statistics.edit(&id.pool).expect("every pool has statistics").record_receipt(&verdict);
         }
@@ -168,6 +172,7 @@ impl Entry<'_> {
             self.record_declaration(id, cleaning, declared);
         }
         let evidence = evidence.map(|evidence| crate::model::plan::Evidence::new(evidence.0));
+        self.set_awaited_processes(id, evidence.clone().filter(|_| is_wait));
         let source = self.receipt_source(self.state.workers.get(id).expect("the caller has found the worker"));
         let report = Some(CleaningRunReport { receipt, kept: receipt_for_storage(encoded, source), digest });
         self.close_run_with_receipt(id, CleaningRunResult { verdict: verdict.clone(), report, evidence });
@@ -235,6 +240,10 @@ impl Entry<'_> {
     }
 
     fn close_run_with_receipt(&mut self, id: &WorkerId, run_result: CleaningRunResult<'_>) {
+        if let Some(awaited) = self.state.workers.get(id).and_then(Worker::awaited_processes) {
+            return self.wait_for_processes(id, awaited.until, run_result);
+        }
+
         match run_result.verdict.clone() {
             Verdict::Clean => self.finish_successful_cleaning(id, run_result),
             Verdict::Stopped => self.finish_failed_cleaning(id, MaintenanceReason::DeclaredBroken, run_result),
@@ -312,13 +321,17 @@ impl Entry<'_> {
 
     pub(super) fn end_run(&mut self, id: &WorkerId, run: Token) -> Result<Outcome, Refusal> {
         let id = &self.state.intern_worker_id(id);
-        let cleaning = require_open_run(self.worker(id)?, run)?;
+        let worker = self.worker(id)?;
+        let cleaning = require_open_run(worker, run)?;
         self.check_deadline_passed(cleaning.deadline)?;
-        self.handle_failed_cleaning_run(
-            id,
-            MaintenanceReason::CleaningTimedOut,
-            CleaningRunResult::without_report(Verdict::TimedOut),
-        );
+
+        let timed_out = CleaningRunResult::without_report(Verdict::TimedOut);
+        match worker.awaited_processes().filter(|_| cleaning.stage == RunStage::Queued).cloned() {
+            Some(AwaitedProcesses { evidence, until }) => {
+                self.wait_for_processes(id, until, CleaningRunResult { evidence: Some(evidence), ..timed_out });
+            }
+            None => self.handle_failed_cleaning_run(id, MaintenanceReason::CleaningTimedOut, timed_out),
+        }
         Ok(self.state_change_outcome(id))
     }
 

@@ -4,10 +4,12 @@
 //! cannot reach or would obscure.
 
 mod accounts;
+mod acquire_by_job;
 mod bounds;
 mod cancellations;
 mod digests;
 mod edge_cases;
+mod entered_jobs;
 mod failures;
 mod handover;
 mod hosts;

@@ -53,6 +53,27 @@ pub struct Lease {
     pub probation: bool,
 }
 
+/// The commands that have entered a lease from the worker's host, as far as its agent has reported them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EnteredJob {
+    pub(crate) started: u32,
+    pub(crate) ended: u32,
+    pub(crate) deferred: Option<DeferredReturn>,
+}
+
+impl EnteredJob {
+    pub(crate) fn is_running(&self) -> bool {
+        self.started > self.ended
+    }
+}
+
+/// A return that takes effect when the commands of an entered job have exited.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DeferredReturn {
+    pub(crate) outcome: JobOutcome,
+    pub(crate) exit_code: Option<u8>,
+}
+
 /// The outcome that a holder reports when it returns a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
 pub enum JobOutcome {

@@ -102,8 +102,10 @@ extension_fields! {
         1 => given: Option<Vec<u8>>,
         /// See [`PoolSpec::has_unique_job_ids`].
         2 => unique_job_ids: bool,
-        /// See [`PoolSpec::waits_for_processes`].
+        /// Whether `cleaning.wait_for_processes` is set to true.
         3 => wait_for_processes: bool,
+        /// Whether `cleaning.wait_for_processes` is set to false.
+        4 => ignore_processes: bool,
     }
 }
 
@@ -239,19 +241,32 @@ impl PoolSpec {
         self.extensions.edit(|fields| fields.unique_job_ids = is_on);
     }
 
-    /// Returns `true` if a cleaning fails while a process that started during the lease uses the pool's directories.
-    pub fn waits_for_processes(&self) -> bool {
-        self.extensions.wait_for_processes
+    /// Returns `true` if a cleaning waits while a process that started during the lease uses the pool's directories.
+    /// The default depends on the cluster's feature `level`.
+    pub fn waits_for_processes(&self, level: u32) -> bool {
+        self.wait_for_processes_setting().unwrap_or(level >= limits::PROCESS_WAIT_LEVEL)
     }
 
-    /// Sets whether a cleaning fails while a process that started during the lease uses the pool's directories.
-    pub fn set_wait_for_processes(&mut self, is_on: bool) {
-        self.extensions.edit(|fields| fields.wait_for_processes = is_on);
+    /// Returns the value of `cleaning.wait_for_processes`, or `None` if it is not set.
+    pub fn wait_for_processes_setting(&self) -> Option<bool> {
+        let fields = &self.extensions;
+        (fields.wait_for_processes || fields.ignore_processes).then_some(fields.wait_for_processes)
+    }
+
+    /// Sets `cleaning.wait_for_processes`, or resets it to its default.
+    pub fn set_wait_for_processes(&mut self, setting: Option<bool>) {
+        self.extensions.edit(|fields| {
+            fields.wait_for_processes = setting == Some(true);
+            fields.ignore_processes = setting == Some(false);
+        });
     }
 
     /// Returns the feature level that the cluster needs before this spec may enter the log.
     pub fn feature_level(&self) -> u32 {
-        if self.has_unique_job_ids() || self.waits_for_processes() {
+        if self.extensions.ignore_processes {
+            return limits::PROCESS_WAIT_LEVEL;
+        }
+        if self.has_unique_job_ids() || self.extensions.wait_for_processes {
             return limits::OWN_SCHEDULER_LEVEL;
         }
         if !self.extensions.is_empty() {

@@ -30,7 +30,7 @@ pub use operation::{AuditInfo, Drain, MoveOrigin, PendingMove, TargetState};
 pub use rare::RareFields;
 pub use reason::{Cause, MaintenanceReason, ReasonClass, RetiredReason};
 pub use row::{EndedLease, Maintenance, Offer, Worker, WorkerState};
-pub use run::{Cleaning, ClosedRun, RunStage, StopOnly, Verdict};
+pub use run::{AwaitedProcesses, Cleaning, ClosedRun, RunStage, StopOnly, Verdict};
 
 /// The state of a worker, without the data that belongs to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]

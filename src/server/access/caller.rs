@@ -464,12 +464,19 @@ impl Caller {
                 let pool = pool_of(state, request);
                 self.authorize(state, now, client, pool.as_ref().map_or(About::None, About::Pool))
             }
-            Command::BeginReturn { worker, epoch, secret, .. } | Command::DescribeJob { worker, epoch, secret, .. } => {
+            Command::BeginReturn { worker, epoch, secret, .. }
+            | Command::ReturnAfterExit { worker, epoch, secret, .. }
+            | Command::DescribeJob { worker, epoch, secret, .. } => {
                 self.authorize_lease_holder(state, now, worker, *epoch, secret)
             }
             Command::OpenSession(open) | Command::OpenSessionWithDetails(open, _) => {
                 self.authorize_agent(state, now, &open.agent)
             }
+            Command::ReportEnteredJob { worker, .. } => match state.worker(worker) {
+                Some(row) => self.authorize_agent(state, now, &row.agent),
+                // The worker is unknown, so the registry will refuse the command.
+                None => self.authorize(state, now, Rule::Agent, About::None),
+            },
             Command::CompleteCleaning { session, .. } => match state.session(*session) {
                 Some(agent) => self.authorize_agent(state, now, agent),
                 // The session is unknown, so the registry will refuse the command.

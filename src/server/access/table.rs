@@ -96,7 +96,9 @@ pub(super) fn rule_for_method(method: &str) -> Option<Rule> {
         | "WorkerService/GetWorkerHistory"
         | "WorkerService/ListWorkers" => Rule::Role(Viewer),
         "LeaseService/GetLease" => Rule::ViewerOrAgent,
-        "LeaseService/RenewLeases" | "LeaseService/ReturnWorker" | "JobService/DescribeJob" => Rule::Holder,
+        "LeaseService/RenewLeases" | "LeaseService/ReturnWorker" | "JobService/DescribeJob" | "JobService/EnterJob" => {
+            Rule::Holder
+        }
         "LeaseService/AcquireWorker"
         | "LeaseService/CancelAcquire"
         | "LeaseService/GetRequestOutcome"
@@ -133,7 +135,8 @@ pub(super) fn rule_for_method(method: &str) -> Option<Rule> {
         | "AgentService/WatchAssignments"
         | "CallbackService/AnswerCallback"
         | "CallbackService/CheckAgentRoute"
-        | "JobService/CheckVisit" => Rule::Agent,
+        | "JobService/CheckVisit"
+        | "JobService/ReportEnteredJob" => Rule::Agent,
         "HostService/ListHosts" => Rule::HostsOr(Viewer),
         "HostService/DrainHost" => Rule::HostsOr(Operator),
         "HostService/AddHost" | "HostService/RemoveHost" | "HostService/ReportProvider" => Rule::HostsOr(Admin),

@@ -8,6 +8,7 @@
 //! * Visits require accounts. Otherwise anyone who can reach a replica, including a job, could enter every job.
 //!   The only exception is the token in `access.owner_token_file`, which such a caller cannot create.
 
+mod enter;
 mod output;
 
 use std::sync::Arc;
@@ -60,6 +61,9 @@ impl v1::job_service_server::JobService for JobService {
         describe_job(DescribeJobRequest) -> DescribeJobResponse = describe(&service.replica, request, deadline);
         stop_job(StopJobRequest) -> StopJobResponse = stop( &service.replica, request, deadline );
         visit_job(VisitJobRequest) -> VisitJobResponse = visit( &service.replica, request, deadline );
+        enter_job(EnterJobRequest) -> EnterJobResponse = enter::authorize(&service.replica, request, deadline);
+        report_entered_job(ReportEnteredJobRequest) -> ReportEnteredJobResponse =
+            enter::report(&service.replica, request, deadline);
         check_visit(CheckVisitRequest) -> CheckVisitResponse = check_visit(&service.replica, request, deadline);
         get_job_output(GetJobOutputRequest) -> GetJobOutputResponse =
             output::read_job_from_agent(&service.replica, request, deadline);

@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::BoxStream;
 use remuda_registry::lease::JobOutcome;
-use remuda_registry::limits::WAIT_MAX;
+use remuda_registry::limits::{ENTERED_JOBS_LEVEL, WAIT_MAX};
 use remuda_registry::refusal::Refusal;
 use remuda_registry::request::{OutcomeRow, Record};
 use remuda_registry::{Command, Outcome, Request as Proposal};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::lease::{
-    cancel_acquire_from_proto, lease_to_proto, prior_state_code, renewals_from_proto, return_worker_from_proto,
-    with_worker_and_agent,
+    cancel_acquire_from_proto, derived_outcome, lease_to_proto, prior_state_code, renewals_from_proto,
+    return_worker_from_proto, with_worker_and_agent,
 };
 use remuda_wire::convert::request::{build_registry_request, parse_request_id};
 use remuda_wire::{name, reasons, v1};
@@ -33,6 +33,7 @@ use crate::failure::Failure;
 use crate::replica::Replica;
 use crate::util::method::method;
 use acquire::{AcquireCall, LeaseTimes};
+pub(super) use by_job::not_busy_with_job_error;
 use calls::LeaseStreamHandler;
 
 /// The gRPC service through which clients lease workers, renew the leases and return the workers.
@@ -87,7 +88,7 @@ impl LeaseService {
         request: v1::ReturnWorkerRequest,
         deadline: Instant,
     ) -> Result<v1::ReturnWorkerResponse, Failure> {
-        let done = self.replica.propose(return_worker_proposal(&request)?, deadline).await?;
+        let done = self.replica.propose(return_worker_proposal(&self.replica, &request)?, deadline).await?;
         let header = Some(self.replica.header(done.revision, false));
         Ok(v1::ReturnWorkerResponse { header, ..return_worker_response(done.outcome)? })
     }
@@ -150,17 +151,26 @@ fn cancel_acquire_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse
 
 /// Validates a `ReturnWorker` request and converts it to a proposal.
 ///
-/// `not_started` is applied after the request's deduplication mark has been computed, as release 0.6.0 does, so that
-/// a retry is recognized during an upgrade.
-fn return_worker_proposal(request: &v1::ReturnWorkerRequest) -> Result<Proposal, Failure> {
+/// The outcome is adjusted after the request's deduplication mark has been computed, as in release 0.6.0, so that a retry
+/// is recognized during an upgrade.
+fn return_worker_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Failure> {
     let mut proposal =
         build_registry_request("ReturnWorker", request.request.as_ref(), return_worker_from_proto(request))?;
-    if request.not_started
-        && let Command::BeginReturn { outcome, .. } = &mut proposal.command
-    {
-        *outcome = if request.agent_unreachable { JobOutcome::AgentUnreachable } else { JobOutcome::NotStarted };
+    let Command::BeginReturn { worker, epoch, job, secret, mut outcome, exit_code } = proposal.command else {
+        unreachable!("a ReturnWorker request becomes a BeginReturn command");
+    };
+
+    outcome = derived_outcome(request.outcome, request.exit_code).unwrap_or(outcome);
+    if request.not_started {
+        outcome = if request.agent_unreachable { JobOutcome::AgentUnreachable } else { JobOutcome::NotStarted };
     }
 
+    // No job can be entered below this level, so there is no exit to wait for.
+    proposal.command = if request.after_exit && replica.require_feature_level(ENTERED_JOBS_LEVEL).is_ok() {
+        Command::ReturnAfterExit { worker, epoch, job, secret, outcome, exit_code }
+    } else {
+        Command::BeginReturn { worker, epoch, job, secret, outcome, exit_code }
+    };
     Ok(proposal)
 }
 

@@ -53,12 +53,10 @@ pub(super) async fn list_operator_problems(
     // Lock the state separately for each pool, so that entries can be applied in between.
     let accepts_leases = replica.health.accepts_leases();
     let mut verdicts = Vec::new();
-    let mut advice = Vec::new();
     for pool in &pools {
         replica.node.read(|state| {
             let now = replica.node.log_time(state);
             let Some(verdict) = pool_verdict(state, pool, now, accepts_leases) else { return };
-            advice.extend(state.pool_advice(pool, now).map(|need| need_to_proto(state, &need)));
             needs.extend(verdict.needs.iter().map(|need| need_to_proto(state, need)));
             verdicts.push((verdict.status, pool_verdict_to_proto(pool, &verdict)));
         });
@@ -73,8 +71,7 @@ pub(super) async fn list_operator_problems(
     let needs = select_most_harmful(needs, &mut room);
     verdicts.sort_by_key(|(status, _)| Reverse(*status));
     let verdicts = verdicts.into_iter().map(|(_, verdict)| verdict).take_while(|it| room.try_reserve(it)).collect();
-    let advice = select_most_harmful(advice, &mut room);
-    Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs, verdicts, advice })
+    Ok(v1::ListNeedsResponse { header: Some(replica.read_header(point, shown)?), needs, verdicts })
 }
 
 /// Returns as many of the problems needing an operator's attention as fit into one response, most harmful first.

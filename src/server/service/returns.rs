@@ -22,6 +22,7 @@ use crate::lists::pagination::{PageBuilder, key_after, key_range, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
 use crate::tasks::waiting_calls::ACCOUNT_CHECK_INTERVAL;
+use remuda_wire::convert::returns::deferred_return_to_proto;
 
 /// Limits for the calls that read the records of returned workers.
 mod limits {
@@ -54,21 +55,38 @@ pub(crate) async fn get(
         found.duration("wait", request.wait.as_ref()).map_or(Duration::ZERO, |wait| Duration::from_millis(wait.0));
     found.require(wait <= limits::MAX_WAIT_TIME, "wait", "must be at most ten minutes");
     validate_read_options(&mut found, request.read.as_ref());
-    let (worker, token) = found.finish(named)?;
+    let (worker, mut token) = found.finish(named)?;
 
     let until = (Instant::now() + wait).min(deadline.checked_sub(limits::DEADLINE_MARGIN).unwrap_or(deadline));
     let inbox = replica.hub.inbox(vec![Key::Worker(worker.clone())]);
     let point = replica.prepare_read(About::Worker(&worker), request.read.as_ref(), deadline).await?;
 
     loop {
-        let rows = replica.node.rows().await?;
-        let (ret, shown) = read_return_record(replica, &rows, &worker, token).await?;
+        let deferred =
+            replica.node.read(|state| Some((deferred_return_to_proto(state, &worker, token)?, state.revision())));
+        let (ret, shown) = match deferred {
+            Some(deferred) => deferred,
+            None => {
+                let rows = replica.node.rows().await?;
+                token = resolve_return_id(&rows, &worker, token).await?;
+                read_return_record(replica, &rows, &worker, token).await?
+            }
+        };
         let over = ret.ended_revision > 0 || Instant::now() >= until;
         if over {
             return Ok(v1::GetReturnResponse { header: Some(replica.read_header(point, shown)?), ret: Some(ret) });
         }
         wait_for_return_to_end(replica, &inbox, &worker, token, until).await?;
     }
+}
+
+/// Returns the ID of the return that `token` names. A return that had to wait for an entered job is also named by the
+/// epoch of its lease.
+async fn resolve_return_id(rows: &Rows, worker: &WorkerId, token: Token) -> Result<Token, Failure> {
+    let (from, until) = (row::return_key(worker, token), row::return_key(worker, Token(u64::MAX)));
+    let next = rows.scan(from, until, 1).await.map_err(Failure::unreadable)?.pop();
+    let next = next.map(|(_, value)| row::decode_return(&value)).transpose().map_err(Failure::unreadable)?;
+    Ok(next.filter(|next| next.epoch == Some(token)).map_or(token, |next| next.return_id))
 }
 
 /// Waits until the cleaning of a worker that was given back has ended, or until the time `until`. `token` is the ID of
@@ -92,8 +110,10 @@ async fn wait_for_return_to_end(
         // The account may have been removed or expired during the wait.
         access::check(&replica.node, About::Worker(worker))?;
         let open = replica.node.read(|state| {
-            let cleaning = state.worker(worker).and_then(|worker| worker.cleaning());
-            cleaning.is_some_and(|cleaning| cleaning.return_id == token)
+            state.worker(worker).is_some_and(|worker| {
+                worker.cleaning().is_some_and(|cleaning| cleaning.return_id == token)
+                    || worker.has_deferred_return(token)
+            })
         });
         if !open || Instant::now() >= until {
             return Ok(());

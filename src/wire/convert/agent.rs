@@ -250,6 +250,8 @@ pub fn worker_assignment_to_proto(state: &State, id: &WorkerId, now: LogTime) ->
 
     if let Some(plan) = assignment.run.as_mut().and_then(|run| run.plan.as_mut()) {
         plan.lease_start_wall_ms = worker.uncleaned_lease_start().unwrap_or_default();
+        plan.wait_for_processes = settings.is_some_and(|(_, spec)| spec.waits_for_processes(state.feature_level()));
+        plan.starts_after_processes = worker.awaited_processes().is_some_and(|awaited| awaited.until > now);
 
         if state.agent(&worker.agent).is_some_and(Agent::is_custom) {
             plan.steps.retain(|step| matches!(step.kind(), v1::step::Kind::Hook | v1::step::Kind::Reset));

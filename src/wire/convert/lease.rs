@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use remuda_registry::command::{AcquireWorker, ReturnJob};
+use remuda_registry::command::{AcquireWorker, JobProgress, ReturnJob};
 use remuda_registry::lease::{JobOutcome, Renewal};
 use remuda_registry::limits::{COUNT_MAX, WAIT_MAX};
 use remuda_registry::outcome::{Grant, GrantedRenewal, PriorState};
@@ -22,6 +22,9 @@ pub const MAX_RETURN_WAIT: Millis = Millis::mins(10);
 /// Clients are told to renew after the TTL divided by this number, that is, after a third of it.
 const RENEWAL_TTL_DIVISOR: u64 = 3;
 
+/// The hash that is stored for a lease without a secret. No secret has this hash.
+pub const NO_SECRET: SecretHash = SecretHash([0; 32]);
+
 /// Validates an `AcquireWorker` request and converts it to a registry command. The worker count is validated, but is
 /// not part of the result.
 ///
@@ -31,14 +34,17 @@ pub fn acquire_from_proto(request: &v1::AcquireWorkerRequest) -> Result<AcquireW
     let mut found = Violations::default();
     let from = found.take("pool", name::pool_or_worker(&request.pool));
     let selector = found.take("selector", selector::parse(&request.selector));
-    let secret: Option<[u8; 32]> = request.secret_sha256.as_slice().try_into().ok();
-    found.require(secret.is_some(), "secret_sha256", "must have 32 bytes");
+    let has_secret = !request.secret_sha256.is_empty();
+    let secret = if has_secret { request.secret_sha256.as_slice().try_into().ok() } else { Some(NO_SECRET.0) };
+    found.require(secret.is_some(), "secret_sha256", "must be empty or have 32 bytes");
+    found.require(has_secret || request.count <= 1, "secret_sha256", "must be set if count is above 1");
 
     let ttl = ttl_from_proto(&mut found, "ttl", request.ttl.as_ref());
     let wait = found.duration("wait", request.wait.as_ref()).unwrap_or(Millis(0));
     found.require(wait <= WAIT_MAX, "wait", "must be at most 24 hours");
     let has_request_id = request.request.as_ref().is_some_and(|options| !options.request_id.is_empty());
-    found.require(wait == Millis(0) || has_request_id, "request.request_id", "must be set if wait is set");
+    let is_identified = wait == Millis(0) || has_request_id || !has_secret;
+    found.require(is_identified, "request.request_id", "must be set if wait and secret_sha256 are set");
 
     let job = job_id_from_proto(&mut found, "job_id", &request.job_id);
     let job_labels: Labels = found.labels("job_labels", &request.job_labels);
@@ -150,6 +156,7 @@ pub fn return_to_pool_from_proto(request: &v1::ReturnWorkerToPoolRequest) -> Res
     let worker = found.take("worker", name::worker(&request.worker));
     job_id_from_proto(&mut found, "job_id", &request.job_id);
     let outcome = outcome_from_proto(&mut found, request.outcome);
+    let outcome = derived_outcome(request.outcome, request.exit_code).unwrap_or(outcome);
     let (outcome, exit_code) = with_exit_status(outcome, request.exit_code);
     let actor = found.text("actor", &request.actor, limits::ACTOR_MAX);
     let wait = found.duration("wait", request.wait.as_ref()).unwrap_or_default();
@@ -158,6 +165,40 @@ pub fn return_to_pool_from_proto(request: &v1::ReturnWorkerToPoolRequest) -> Res
     let epoch = Token(request.epoch);
     let work_stopped = request.work_stopped;
     found.finish(worker.map(|worker| ReturnJob { worker, epoch, outcome, exit_code, work_stopped, actor }))
+}
+
+/// Validates a `ReportEnteredJob` request, and returns its worker, its epoch and the job's state.
+///
+/// # Errors
+/// Returns a violation for every invalid field.
+pub fn entered_job_from_proto(
+    request: &v1::ReportEnteredJobRequest,
+) -> Result<(remuda_registry::WorkerId, Token, JobProgress), Violations> {
+    let mut found = Violations::default();
+    let worker = found.take("worker", name::worker(&request.worker));
+    let epoch = epoch_from_proto(&mut found, "epoch", request.epoch);
+    let exit_code = request.exit_code.map(u8::try_from).transpose().map_err(|_| "must be at most 255".to_owned());
+
+    let progress = match found.take("exit_code", exit_code).flatten() {
+        Some(code) => JobProgress::Exited(code),
+        None if request.lost => JobProgress::Lost,
+        None => JobProgress::Commands { started: request.started, ended: request.ended },
+    };
+    found.finish(worker.map(|worker| (worker, epoch, progress)))
+}
+
+/// Validates an `EnterJob` request, and returns its worker and the hash of its secret, if it has one.
+///
+/// # Errors
+/// Returns a violation for every invalid field.
+pub fn enter_job_from_proto(
+    request: &v1::EnterJobRequest,
+) -> Result<(remuda_registry::WorkerId, Option<SecretHash>), Violations> {
+    let mut found = Violations::default();
+    let worker = found.take("worker", name::worker(&request.worker));
+    job_id_from_proto(&mut found, "job_id", &request.job_id);
+    let secret = (!request.secret.is_empty()).then(|| found.secret("secret", &request.secret));
+    found.finish(worker.map(|worker| (worker, secret)))
 }
 
 fn outcome_from_proto(violations: &mut Violations, outcome: i32) -> JobOutcome {
@@ -171,6 +212,12 @@ fn outcome_from_proto(violations: &mut Violations, outcome: i32) -> JobOutcome {
             JobOutcome::Success
         }
     }
+}
+
+/// Returns `Failure` for a return that reports a nonzero exit status but no outcome.
+pub fn derived_outcome(outcome: i32, status: Option<u32>) -> Option<JobOutcome> {
+    let is_unspecified = outcome == i32::from(v1::JobOutcome::Unspecified);
+    (is_unspecified && status.is_some_and(|status| status != 0)).then_some(JobOutcome::Failure)
 }
 
 /// Returns the outcome and the exit code to store for a job that ended with `status`.

@@ -83,7 +83,8 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
         Command::RenewLeases { renewals } => {
             v1::LogCommand { parts: renewals.iter().map(renewal_to_proto).collect(), ..none() }
         }
-        Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code } => v1::LogCommand {
+        Command::BeginReturn { worker, job, epoch, secret, outcome, exit_code }
+        | Command::ReturnAfterExit { worker, job, epoch, secret, outcome, exit_code } => v1::LogCommand {
             job_id: job.to_string(),
             epoch: epoch.0,
             secret_sha256: secret.0.to_vec(),
@@ -99,7 +100,9 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             actor: request.actor.to_string(),
             ..log_command_for_worker(&request.worker)
         },
-        Command::EndLease { worker, epoch } => v1::LogCommand { epoch: epoch.0, ..log_command_for_worker(worker) },
+        Command::EndLease { worker, epoch } | Command::ReportEnteredJob { worker, epoch, .. } => {
+            v1::LogCommand { epoch: epoch.0, ..log_command_for_worker(worker) }
+        }
         Command::ReportProgress { runs } => {
             v1::LogCommand { parts: runs.iter().map(run_progress_to_proto).collect(), ..none() }
         }

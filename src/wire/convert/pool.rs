@@ -317,7 +317,7 @@ pub fn pool_spec_to_proto(spec: &PoolSpec) -> v1::PoolSpec {
             backoff_max: Some(duration(rules.backoff_max)),
             steps: plan::steps_to_proto(&spec.plan.steps),
             folders: spec.plan.folders.clone(),
-            wait_for_processes: spec.waits_for_processes(),
+            wait_for_processes: Some(spec.waits_for_processes(remuda_registry::limits::FEATURE_LEVEL)),
             hooks: plan_settings.hooks,
             reset: plan_settings.reset,
             baseline: plan_settings.baseline,

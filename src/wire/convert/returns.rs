@@ -77,6 +77,10 @@ fn order_times(steps: &mut [(Millis, v1::ReturnStep)], took: Millis, has_ended: 
 /// Explains why the return `return_id` of a worker cannot start its cleaning, or returns `None` if nothing delays it.
 pub fn cleaning_wait_to_proto(state: &State, id: &WorkerId, return_id: Token) -> Option<v1::CleaningWait> {
     let worker = state.worker(id).filter(|worker| worker.cleaning().is_some_and(|it| it.return_id == return_id))?;
+    if let Some(awaited) = worker.awaited_processes() {
+        let reason = state_reasons::need(&NeedKind::OutsideProcesses).to_owned();
+        return Some(v1::CleaningWait { reason, detail: awaited.evidence.0.clone(), handover: None });
+    }
     let handover = handover_to_proto(state, worker)?;
 
     let detail = if !handover.leased_worker.is_empty() {
@@ -88,6 +92,21 @@ pub fn cleaning_wait_to_proto(state: &State, id: &WorkerId, return_id: Token) ->
     };
     let reason = state_reasons::need(&NeedKind::HandoverWaiting).to_owned();
     Some(v1::CleaningWait { reason, detail, handover: Some(handover) })
+}
+
+/// Describes the return of the lease with this epoch, if it waits for an entered job to exit.
+pub fn deferred_return_to_proto(state: &State, id: &WorkerId, epoch: Token) -> Option<v1::Return> {
+    let lease = state.worker(id).filter(|worker| worker.has_deferred_return(epoch))?.lease()?;
+    let detail = format!("job {0} is still running under `remuda enter`; `remuda stop {0}` ends it", lease.job);
+    Some(v1::Return {
+        name: name::return_name(id, epoch),
+        worker: name::worker_name(id),
+        job_id: lease.job.to_string(),
+        epoch: epoch.0,
+        cause: "RETURNED".to_owned(),
+        waiting: Some(v1::CleaningWait { reason: crate::JOB_RUNNING.to_owned(), detail, handover: None }),
+        ..Default::default()
+    })
 }
 
 fn return_result_to_proto(result: &ReturnResult) -> (v1::r#return::Result, String) {

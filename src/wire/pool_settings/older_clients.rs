@@ -69,9 +69,10 @@ fn known_level(sent: &v1::PoolSpec, release: Option<&str>) -> u32 {
     }
 }
 
-/// Returns the values of `lease.unique_job_ids` and `cleaning.wait_for_processes`.
+/// Returns whether `lease.unique_job_ids` and `cleaning.wait_for_processes` are set.
 fn level_8_settings(spec: &v1::PoolSpec) -> [bool; 2] {
-    [spec.lease.is_some_and(|it| it.unique_job_ids), spec.cleaning.as_ref().is_some_and(|it| it.wait_for_processes)]
+    let sets_wait = spec.cleaning.as_ref().is_some_and(|it| it.wait_for_processes.is_some());
+    [spec.lease.is_some_and(|it| it.unique_job_ids), sets_wait]
 }
 
 /// Keeps each setting of feature level 8 if the request replaces the message that contains it, without naming it.
@@ -81,8 +82,9 @@ fn keep_level_8_settings(given: &mut v1::PoolSpec, mask: &BTreeSet<String>, curr
     if current.has_unique_job_ids() && is_erased("lease", "lease.unique_job_ids") {
         given.lease.get_or_insert_default().unique_job_ids = true;
     }
-    if current.waits_for_processes() && is_erased("cleaning", "cleaning.wait_for_processes") {
-        given.cleaning.get_or_insert_default().wait_for_processes = true;
+    let waits = current.wait_for_processes_setting();
+    if waits.is_some() && is_erased("cleaning", "cleaning.wait_for_processes") {
+        given.cleaning.get_or_insert_default().wait_for_processes = waits;
     }
 }
 

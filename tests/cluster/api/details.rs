@@ -144,7 +144,8 @@ async fn check_first_cleaning_run(cluster: &Cluster, fake_agent: &FakeAgent) -> 
     let cleaning = spec.cleaning.context("of cleaning")?;
     let health = spec.health.context("of health")?;
     let expected = v1::CleaningPlan {
-        wait_for_processes: false,
+        wait_for_processes: true,
+        starts_after_processes: false,
         lease_start_wall_ms: 0,
         version: 1,
         generation: pool.generation,

@@ -137,6 +137,7 @@ fn buf_curl_leases_and_returns_a_worker_by_reflection() {
             exit_code: None,
             not_started: false,
             agent_unreachable: false,
+            after_exit: false,
             request: options("2"),
         };
         let return_request = to_json("remuda.v1.ReturnWorkerRequest", &return_request).context("a public message")?;

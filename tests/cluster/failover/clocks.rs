@@ -186,6 +186,7 @@ async fn call_partitioned_replica(
             exit_code: None,
             not_started: false,
             agent_unreachable: false,
+            after_exit: false,
             request: options(format!("return-{round}")),
         };
         let renewals = vec![v1::Renewal { worker: worker.clone(), epoch, secret: secret.clone(), ttl: None }];

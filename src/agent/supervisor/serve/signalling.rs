@@ -57,7 +57,7 @@ impl Supervisor {
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
-    fn job_processes(&self) -> io::Result<Vec<Process>> {
+    pub(super) fn job_processes(&self) -> io::Result<Vec<Process>> {
         let init = self.init.as_ref().map(|init| init.pid.as_raw_nonzero().get());
         let mut processes = process::all()?.processes;
         let descendants = process::descendants(&processes, &[process::own()?]);

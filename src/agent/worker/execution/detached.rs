@@ -93,9 +93,8 @@ impl Executions {
             is_interrupted = self.renew(&proof) => if is_interrupted { None } else { return },
         };
 
-        let exit_code = exit.map(|exit| if exit.signal == 0 { exit.code } else { 128 + exit.signal });
+        let exit_code = exit.as_ref().map(Exit::shell_status);
         let outcome = if exit_code == Some(0) { JobOutcome::Success } else { JobOutcome::Failure }.into();
-        let exit_code = exit_code.map(|code| code.cast_unsigned() & 0xff);
         let request =
             ReturnWorkerRequest { worker, job_id: job, epoch, secret, outcome, exit_code, ..Default::default() };
 
@@ -211,7 +210,7 @@ pub(super) async fn wait_until_spawned(execution: &LeasePaths) {
 }
 
 /// Waits for a command to end and returns its exit status, or `None` if it was lost or never started.
-async fn wait_for_exit(execution: &LeasePaths) -> Option<Exit> {
+pub(super) async fn wait_for_exit(execution: &LeasePaths) -> Option<Exit> {
     let changes = Changes::of(execution);
     let began = Instant::now();
     loop {

@@ -18,8 +18,9 @@ use tonic::{Request, Response, Status};
 
 use super::authorize::check_secret;
 use super::refusal::refusal_error;
-use super::{Executions, check, exit_to_proto, grant, record_job_in_span, run_blocking_io, visits};
+use super::{Executions, check, grant, record_job_in_span, run_blocking_io, visits};
 use crate::host::LeasePaths;
+use crate::supervisor::Exit;
 use crate::supervisor::commands::{self, CommandRecord, DetachedJob, JobRecord, RESULTS_EXECUTION_ID};
 use crate::supervisor::usage::Usage;
 use crate::supervisor::{Changes, Chunk, ExecutionState, Stream, execution_state};
@@ -195,7 +196,7 @@ fn command_to_proto(command: CommandRecord) -> JobCommand {
         command: arguments,
         started_at: Some((SystemTime::UNIX_EPOCH + Duration::from_millis(command.started_unix_ms)).into()),
         running: command.running,
-        exit: command.exit.as_ref().map(exit_to_proto),
+        exit: command.exit.as_ref().map(Exit::to_proto),
         stdout_bytes: command.bytes[0],
         stderr_bytes: command.bytes[1],
         readable: command.readable,

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::refusal::job_lost_error;
-use super::{execution_state, exit_to_proto, run_blocking_io};
+use super::{execution_state, run_blocking_io};
 use crate::host::LeasePaths;
 use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream};
 
@@ -58,7 +58,7 @@ pub(super) async fn send_output(
             // Background processes may keep writing, so stop at the output that existed when the job ended.
             ExecutionState::Ended(exit) if is_caught_up || has_sent_all_output(&readers, &exit) => {
                 report_truncated_stream_ends(&readers, &exit, parts).await;
-                return Ok(Some(exit_to_proto(&exit)));
+                return Ok(Some(exit.to_proto()));
             }
             ExecutionState::Running { .. } if is_caught_up => {
                 changes.next().await;

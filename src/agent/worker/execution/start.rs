@@ -14,7 +14,9 @@ use tracing::Instrument as _;
 use super::authorize::AuthorizedExecution;
 use super::check::ExecutionRef;
 use super::refusal::{already_exists_error, internal_error, job_interrupted_error, refusal_error};
-use super::{Executions, check, detached, grant, job_lost, limits, refusal, root, terminal_size_from_proto, visits};
+use super::{
+    Executions, check, detached, entered, grant, job_lost, limits, refusal, root, terminal_size_from_proto, visits,
+};
 use crate::host::LeasePaths;
 use crate::supervisor::commands::DetachedJob;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome, TimeLimit, executions};
@@ -26,7 +28,12 @@ use crate::{failpoint, supervisor, transfer};
 impl Executions {
     /// Asks the worker's state machine whether a command may start. The caller must hold the lock from
     /// [`WorkerHandle::gate`], which keeps cleaning from starting.
-    async fn admit(&self, handle: &WorkerHandle, lease: &LeasePaths, digest: &str) -> Result<JobVerdict, Status> {
+    pub(super) async fn admit(
+        &self,
+        handle: &WorkerHandle,
+        lease: &LeasePaths,
+        digest: &str,
+    ) -> Result<JobVerdict, Status> {
         let epoch = lease.epoch();
         let boot_id = self.boot_id.clone();
         let facts = handle.status().borrow().facts.clone();
@@ -98,6 +105,11 @@ impl Executions {
             return Err(visits::visit_ended_error());
         }
 
+        if entered::is_entered(&lease) {
+            let message = "this job was started with `remuda enter`, so its commands can only be started that way";
+            return Err(refusal_error(reasons::EXECUTION_EXISTS, message, &[("worker", &proof.worker)]));
+        }
+
         let requested_root = root::requested_root(&lease)?;
         match self.admit(handle, &lease, &digest).await? {
             // The agent may have crashed after recording the job but before starting it. The supervisor prevents a
@@ -146,6 +158,7 @@ impl Executions {
             no_cache: request.no_cache && visit.is_none(),
             secret_sha256: assigned.secret_sha256,
             visit: visit.map(|visit| visit.mark(&lease)),
+            entered: None,
         };
 
         match start_job(&lease, &spec).await {

@@ -1,8 +1,10 @@
 //! Tests the execution service with real supervisors, a complete agent and the fake registry.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use remuda_wire::agent::v1::ExitStatus;
 use remuda_wire::agent::v1::execution_service_client::ExecutionServiceClient;
 use remuda_wire::v1;
 use tonic::Code;

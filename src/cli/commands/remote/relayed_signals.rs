@@ -14,13 +14,15 @@ pub(crate) struct RelayedSignals(Vec<(i32, Signal)>);
 
 impl RelayedSignals {
     pub(crate) fn listen() -> Result<Self, Failure> {
-        Self::new().map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))
+        Self::listen_also_for(&[])
     }
 
-    fn new() -> std::io::Result<Self> {
+    /// Catches the `other` signals too.
+    pub(crate) fn listen_also_for(other: &[SignalKind]) -> Result<Self, Failure> {
         let kinds = [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()];
-        let streams = kinds.into_iter().filter(|kind| !is_signal_ignored(kind.as_raw_value()));
-        streams.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect::<std::io::Result<_>>().map(Self)
+        let streams = kinds.iter().chain(other).filter(|kind| !is_signal_ignored(kind.as_raw_value()));
+        let streams = streams.map(|kind| Ok((kind.as_raw_value(), signal(*kind)?))).collect::<std::io::Result<_>>();
+        streams.map(Self).map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))
     }
 
     /// Waits for the next signal and returns its number. This method is cancel safe.

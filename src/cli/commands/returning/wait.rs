@@ -1,9 +1,10 @@
 //! Waits for the result of `remuda return`, and tells the user if cleaning cannot start until the worker's former
-//! holder has stopped using it.
+//! holder or the processes of its job have stopped using it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use remuda_client::{Client, Error, Outcome, WorkerId, WorkerReturnError};
+use remuda_daemon::escape;
 use remuda_wire::v1::{
     Declaration, GetReturnResponse, GetWorkerRequest, Handover, Return, ReturnWorkerResponse, r#return,
 };
@@ -13,9 +14,12 @@ use crate::error::Failure;
 use crate::output::formatting::{format_seconds, short_name};
 use crate::output::streams::print_note;
 use crate::output::{self, Format, handover, tables};
+use crate::process_table;
 
 /// How long `return` waits for cleaning to finish. For other timeouts, use `--no-wait` and `returns get --wait`.
 const CLEANING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// How often `return` asks what an unfinished cleaning is waiting for.
+const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time that `remuda return` waits for a worker's former holder to stop using it. If the holder's deadline
 /// is further away, the command fails instead of waiting.
 const MAX_HANDOVER_WAIT: Duration = CLEANING_TIMEOUT;
@@ -68,7 +72,13 @@ impl BegunReturn {
             return Err(self.into_handover_failure());
         }
 
-        let ret = match client.finish_return(&self.name, delay + CLEANING_TIMEOUT).await {
+        let deadline = Instant::now() + delay + CLEANING_TIMEOUT;
+        if let Some(why) = self.wait_unless_awaited(client, deadline).await {
+            print_note(format_args!("remuda: {why}"));
+            return self.print_name(format);
+        }
+
+        let ret = match client.finish_return(&self.name, deadline.saturating_duration_since(Instant::now())).await {
             // Maintenance is the expected result for a worker that was declared broken.
             Err(WorkerReturnError::Maintenance { reason, .. }) if reason == "DECLARED_BROKEN" => {
                 client.wait_return(&self.name, CLEANING_TIMEOUT).await?
@@ -83,13 +93,42 @@ impl BegunReturn {
             ended => ended?,
         };
 
-        output::outside_processes::warn_about_return(&ret);
         let took = format_seconds(ret.took.and_then(|took| took.try_into().ok()).unwrap_or_default());
         let mut sentence = format!("{} is {} ({took}).", short_name(&ret.worker), tables::describe_return_result(&ret));
         if may_declare && let Some(declared) = self.fetch_later_declaration(client, &ret).await {
             sentence = format!("{} is declared {declared}, and gets no further job.", short_name(&ret.worker));
         }
         output::print_confirmation(format, &GetReturnResponse { header: None, ret: Some(ret) }, &sentence)
+    }
+
+    /// Waits for the return to end, and says what it is waiting for. Stops with an explanation if that is this process
+    /// or the job that it belongs to.
+    async fn wait_unless_awaited(&self, client: &Client, deadline: Instant) -> Option<String> {
+        let worker = short_name(self.worker.as_str());
+        if remuda_client::is_own_deferred_return(&self.name) {
+            return Some(format!("{worker} will be returned when this job exits"));
+        }
+
+        let mut announced = String::new();
+        while Instant::now() < deadline {
+            // The caller's final request reports any error.
+            let ret = client.wait_return(&self.name, WAIT_POLL_INTERVAL).await.ok()?;
+            if ret.result() != r#return::Result::Unspecified {
+                break;
+            }
+
+            let Some(waiting) = ret.waiting.filter(|waiting| waiting.handover.is_none()) else { continue };
+            if let Some(process) = process_table::own_lineage().find(|process| waiting.detail.contains(process)) {
+                return Some(format!(
+                    "{worker} is returned, and will be cleaned once {process} has left its directory"
+                ));
+            }
+            if waiting.detail != announced {
+                print_note(format_args!("remuda: the cleaning of {worker} waits: {}", escape::line(&waiting.detail)));
+                announced = waiting.detail;
+            }
+        }
+        None
     }
 
     /// Tells the user if cleaning cannot start until the worker's former holder has stopped. Returns the longest that

@@ -7,6 +7,7 @@ taken the place of the lease's own counts as an outage too, because a restore wi
 
 import asyncio
 import logging
+import os
 import weakref
 from dataclasses import replace
 
@@ -194,6 +195,7 @@ class Lease:
             exit_code=exit_code,
             not_started=not_started,
             agent_unreachable=agent_unreachable,
+            after_exit=(os.environ.get("REMUDA_WORKER"), os.environ.get("REMUDA_EPOCH")) == (self.worker, str(self.epoch)),
         )
         try:
             response = await self._send_return(request)

@@ -411,7 +411,9 @@ class Client:
         `name` comes from `Worker.give_back` or `Worker.returned`. The record's `result` is RESULT_UNSPECIFIED if cleaning
         has not finished after `timeout` seconds.
         """
-        deadline = time.monotonic() + timeout
+        # A job under `remuda enter` cannot see the end of its own return, which begins when the job exits.
+        is_own = name == f"{os.environ.get('REMUDA_WORKER')}/returns/{os.environ.get('REMUDA_EPOCH')}"
+        deadline = time.monotonic() + (0 if is_own else timeout)
         request = lease_pb2.GetReturnRequest(name=name)
         while True:
             # Use short polls, so that the client soon leaves a replica that has lost its leader.
@@ -428,8 +430,11 @@ class Client:
         """Send a unary request of the gRPC API, and return its response of type `answer`.
 
         Transient errors are retried for up to 10 seconds. A write gets a request id, so that it takes effect at most
-        once.
+        once. An acquire without a secret needs none, and is retried for as long as it may wait.
         """
+        if isinstance(request, lease_pb2.AcquireWorkerRequest) and not request.secret_sha256:
+            options = CallOptions.for_wait(request.wait.ToTimedelta().total_seconds())
+            return (await self._cluster.call(request, answer, options)).response
         if "request" in request.DESCRIPTOR.fields_by_name:
             return await self._cluster.write(request, answer)
         return (await self._cluster.call(request, answer)).response

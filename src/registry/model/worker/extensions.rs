@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Obligation, PendingMove, Worker};
+use super::{AwaitedProcesses, MaintenanceReason, Obligation, PendingMove, Worker};
 use crate::id::{JobId, PoolId, Token, WorkerId};
-use crate::model::lease::Declaration;
+use crate::model::lease::{Declaration, EnteredJob};
 use crate::store::extensions::{Extensions, extension_fields};
 use crate::time::LogTime;
 
@@ -40,8 +40,12 @@ extension_fields! {
         /// The reasons why the worker must not be offered, in the order in which they were added.
         11 => obligations: Vec<Obligation>,
         /// The epoch of the last ended lease, and the leader's wall-clock time at its grant in Unix milliseconds. It is
-        /// recorded only in pools with `cleaning.folders`, until a full cleaning has been accepted.
+        /// kept until a full cleaning has been accepted. Feature level 8 records it only with `cleaning.folders`.
         12 => lease_start: Option<(Token, u64)>,
+        /// The commands that have entered the current lease from the worker's host.
+        13 => entered: Option<EnteredJob>,
+        /// The processes that kept the last cleaning run from emptying the worker's directories.
+        14 => awaited_processes: Option<AwaitedProcesses>,
     }
 }
 
@@ -51,6 +55,22 @@ impl Worker {
     pub fn uncleaned_lease_start(&self) -> Option<u64> {
         let (epoch, wall_ms) = self.extensions().lease_start?;
         self.uncleaned_job().is_some_and(|(uncleaned, _)| uncleaned == epoch).then_some(wall_ms)
+    }
+
+    /// Returns the processes that keep the worker's directories from being emptied, if its last cleaning run found any.
+    pub fn awaited_processes(&self) -> Option<&AwaitedProcesses> {
+        self.extensions().awaited_processes.as_ref()
+    }
+
+    /// Returns `true` if Maintenance for `reason` only continues the wait for outside processes, and so is no failure.
+    pub(crate) fn awaits_processes_for(&self, reason: &MaintenanceReason) -> bool {
+        *reason == MaintenanceReason::LeftoverProcesses && self.awaited_processes().is_some()
+    }
+
+    /// Returns `true` if the lease with this epoch has been returned, but waits for its entered job to exit.
+    pub fn has_deferred_return(&self, epoch: Token) -> bool {
+        self.lease().is_some_and(|lease| lease.epoch == epoch)
+            && self.extensions().entered.as_ref().is_some_and(|job| job.deferred.is_some())
     }
 
     pub(crate) fn extensions(&self) -> &Extensions<WorkerExtensions> {

@@ -15,6 +15,7 @@ use super::{Cause, MaintenanceReason, StateKind};
 use crate::id::{JobId, Revision, Token};
 use crate::model::failure_policy::MissedThresholds;
 use crate::model::lease::JobOutcome;
+use crate::model::plan::Evidence;
 use crate::time::{LogTime, Moment};
 
 /// The progress of a cleaning run, as reported by the agent.
@@ -72,6 +73,15 @@ pub struct Cleaning {
     /// The job key (the label that groups related jobs) of the preceding job, if it has one. Leftovers on the worker
     /// count against this key.
     pub job_key: Option<Arc<str>>,
+}
+
+/// The processes of an ended lease that still use the worker's directories, and that its agent may not kill.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AwaitedProcesses {
+    /// The agent's description of the processes.
+    pub evidence: Evidence,
+    /// The time at which the worker stops waiting in Cleaning, and enters Maintenance.
+    pub until: LogTime,
 }
 
 /// The reason why a cleaning run only stops the job and skips the other steps.

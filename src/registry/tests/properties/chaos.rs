@@ -99,7 +99,7 @@ impl Chaos {
         self.upgrade_to(limits::FEATURE_LEVEL);
     }
 
-    fn upgrade_to(&mut self, highest: u32) {
+    pub(crate) fn upgrade_to(&mut self, highest: u32) {
         for level in self.bench.state.feature_level() + 1..=highest {
             self.entry(vec![Request::unmarked(Command::RaiseFeatureLevel { level })]);
         }
@@ -163,6 +163,12 @@ impl Chaos {
         }
         if self.bench.state.feature_level() >= limits::SCHEDULERS_LEVEL && self.bench.revision % 24 == 10 {
             requests.extend(self.return_job().map(Request::unmarked));
+        }
+        if self.bench.state.feature_level() >= limits::ENTERED_JOBS_LEVEL && self.bench.revision % 12 == 1 {
+            requests.extend(self.entered_job().map(Request::unmarked));
+        }
+        if self.bench.state.feature_level() >= limits::ENTERED_JOBS_LEVEL && self.bench.revision % 48 == 9 {
+            requests.push(self.acquire_by_job());
         }
         self.entry(requests);
 

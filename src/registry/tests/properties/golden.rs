@@ -104,7 +104,10 @@ fn generate_log() -> String {
             break;
         }
         assert!(number < COMMANDS_MAX, "some kinds were never accepted: {:?}", chaos.accepted);
-        if number == COMMANDS_MIN / 2 {
+        if number == COMMANDS_MIN / 3 {
+            chaos.upgrade_to(limits::FEATURE_LEVEL_MIN);
+        }
+        if number == COMMANDS_MIN * 2 / 3 {
             chaos.upgrade();
         }
         chaos.step();

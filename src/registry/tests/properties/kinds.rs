@@ -71,6 +71,9 @@ kinds! {
     ReturnJob >= 30,
     // This requires feature level 7.
     OpenSessionWithDetails >= 10,
+    // These require feature level 9.
+    ReportEnteredJob >= 30,
+    ReturnAfterExit >= 10,
 }
 
 kinds! {

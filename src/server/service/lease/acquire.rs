@@ -10,11 +10,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
+use remuda_registry::lease::Renewal;
+use remuda_registry::limits::ENTERED_JOBS_LEVEL;
 use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::selector::{Labels, Selector};
-use remuda_registry::{Command, LogTime, Millis, Outcome, PoolId, Request as Proposal, RequestId, Revision};
-use remuda_wire::convert::lease::{acquire_from_proto, granted_lease_to_proto, with_worker_and_agent};
+use remuda_registry::{
+    Command, Identity, LogTime, Millis, Outcome, PoolId, Request as Proposal, RequestId, RequestMark, Revision, State,
+};
+use remuda_wire::convert::lease::{NO_SECRET, acquire_from_proto, granted_lease_to_proto, with_worker_and_agent};
 use remuda_wire::convert::pool::worker_counts_to_proto;
 use remuda_wire::convert::request::{build_registry_request, format_request_id};
 use remuda_wire::waiting::{WHY_FACT, explain_wait};
@@ -38,6 +42,8 @@ pub(super) struct AcquireCall {
     /// A copy of the proposal, marked as a retry. It is set if the call may wait, because the final outcome may have to
     /// be fetched by proposing again.
     retry: Option<Box<Proposal>>,
+    /// The ID that stands for the call's job, if the client sent neither a request ID nor a secret.
+    job_request: Option<RequestId>,
     /// This call's share of the account's quota of waiting acquires on this replica.
     _share: Option<Share>,
 }
@@ -73,9 +79,13 @@ impl LeaseTimes {
     }
 }
 
-/// Returns `true` if the registry has added the acquire to the pool's queue.
-pub(super) fn is_queued(result: &Result<WriteResult, Failure>) -> bool {
-    matches!(result, Ok(WriteResult { outcome: Outcome::Queued { .. }, .. }))
+/// Returns the mark of an acquire that has neither a request ID nor a secret. The same request by the same account
+/// always gets the same ID.
+fn mark_for_job(request: &v1::AcquireWorkerRequest) -> RequestMark {
+    let account = access::caller().account().map(|caller| caller.account.to_string()).unwrap_or_default();
+    let identity = format!("{:?}", [&account, &request.pool, &request.selector, &request.job_id]);
+    let id = RequestId::of_job(blake3::hash(identity.as_bytes()));
+    RequestMark { id, identity: Identity([0; 16]), not_after: LogTime(0), retry: false, answered_below: 0 }
 }
 
 impl AcquireCall {
@@ -97,7 +107,7 @@ impl AcquireCall {
             0 | 1 => Command::AcquireWorker(acquire),
             count => Command::AcquireWorkers { acquire, count },
         });
-        let proposal = build_registry_request("AcquireWorker", request.request.as_ref(), command)?;
+        let mut proposal = build_registry_request("AcquireWorker", request.request.as_ref(), command)?;
         let (pool, wanted, mut labels, holder, may_wait) =
             facts.expect("a valid proposal implies a valid acquire request");
 
@@ -107,10 +117,19 @@ impl AcquireCall {
             replica.node.read(|state| caller.set_team(state, &mut labels));
         }
 
+        if request.secret_sha256.is_empty() {
+            replica.require_feature_level(ENTERED_JOBS_LEVEL)?;
+            proposal.mark = proposal.mark.or_else(|| Some(mark_for_job(request)));
+        }
+        let job_request = proposal.mark.as_ref().filter(|mark| mark.id.is_of_job()).map(|mark| mark.id.clone());
+
         check_disk_space(replica, &proposal)?;
         let retry = may_wait.then(|| Box::new(marked_as_retry(&proposal)));
         let share = if may_wait { replica.access.take_wait(request.encoded_len())? } else { None };
-        Ok((proposal, Self { pool, wanted, labels, holder, started_at, waited: false, retry, _share: share }))
+        Ok((
+            proposal,
+            Self { pool, wanted, labels, holder, started_at, waited: false, retry, job_request, _share: share },
+        ))
     }
 
     /// Returns `true` if the call may wait for a free worker.
@@ -118,7 +137,13 @@ impl AcquireCall {
         self.retry.is_some()
     }
 
-    /// Waits until a queued acquire is granted or fails. If the acquire was not queued, returns `result` unchanged.
+    /// Returns `true` if [`Self::wait`] has something to do before `result` can be sent to the client.
+    pub(super) fn is_unfinished(&self, result: &Result<WriteResult, Failure>) -> bool {
+        self.job_request.is_some() || matches!(result, Ok(WriteResult { outcome: Outcome::Queued { .. }, .. }))
+    }
+
+    /// Waits until a queued acquire is granted or fails. An acquire by job also renews its lease, because the lease may
+    /// be unclaimed or about to expire.
     ///
     /// # Errors
     /// Fails if the waiter ended without a worker, or if this replica cannot determine its outcome.
@@ -128,13 +153,36 @@ impl AcquireCall {
         result: Result<WriteResult, Failure>,
         deadline: Instant,
     ) -> Result<WriteResult, Failure> {
+        let mut done = self.wait_in_queue(replica, result, deadline).await?;
+        let Outcome::Granted(grant) = &mut done.outcome else { return Ok(done) };
+        let is_new = grant.revision == done.revision && !grant.unclaimed;
+        if self.job_request.is_none() || is_new {
+            return Ok(done);
+        }
+
+        let (worker, epoch) = (grant.worker.clone(), grant.epoch);
+        let renewal = Renewal { worker: worker.clone(), epoch, secret: NO_SECRET, ttl: None };
+        let (revision, _) = replica.renewals.renew(vec![renewal], deadline).await.map_err(Failure::outcome_unknown)?;
+        replica.node.wait_applied(revision, deadline).await.map_err(|_| Failure::deadline(true))?;
+        let renewed = replica.node.read(|state| state.grant(&worker, epoch));
+        *grant = renewed.ok_or(Refusal::LeaseEnded { worker, epoch, end: None })?;
+        Ok(done)
+    }
+
+    async fn wait_in_queue(
+        &mut self,
+        replica: &Replica,
+        result: Result<WriteResult, Failure>,
+        deadline: Instant,
+    ) -> Result<WriteResult, Failure> {
         let Ok(WriteResult { outcome: Outcome::Queued { waiter, .. }, revision }) = result else { return result };
         self.waited = true;
 
-        let internal = |why| Failure::new(reasons::INTERNAL, why);
-        let retry = self.retry.as_ref().ok_or_else(|| internal("an acquire was queued although it may not wait"))?;
+        // Without a wait, only a repeated acquire by job can find itself in the queue.
+        let still_queued = || Failure::new(reasons::NO_AVAILABLE_WORKER, "the job is still waiting for a worker");
+        let retry = self.retry.as_ref().ok_or_else(still_queued)?;
         let id = retry.mark.as_ref().map(|mark| &mark.id);
-        let id = id.ok_or_else(|| internal("a queued acquire has no request id"))?;
+        let id = id.ok_or_else(|| Failure::new(reasons::INTERNAL, "a queued acquire has no request id"))?;
 
         let open = replica.acquires.open(format_request_id(id));
         let inbox = replica.hub.inbox(vec![Key::Waiter(waiter)]);
@@ -153,6 +201,9 @@ impl AcquireCall {
             match queued_acquire_state(replica, id)? {
                 QueuedAcquireState::Waiting => {}
                 QueuedAcquireState::Granted(granted) => return Ok(granted),
+                QueuedAcquireState::LeaseEnded if id.is_of_job() => {
+                    return Err(Failure::new(reasons::LEASE_ENDED, "the job got a worker, but its lease has ended"));
+                }
                 // The registry has recorded the outcome, so a retry returns it.
                 QueuedAcquireState::LeaseEnded => {
                     let repeated = replica.propose(Proposal::clone(retry), deadline).await;
@@ -252,8 +303,11 @@ impl AcquireCall {
 /// taken effect.
 fn check_disk_space(replica: &Replica, proposal: &Proposal) -> Result<(), Failure> {
     let Err(low) = replica.check_disk() else { return Ok(()) };
-    match proposal.mark.as_ref().filter(|mark| mark.retry) {
-        Some(mark) if replica.node.read(|state| state.outcome(&mark.id).is_some()) => Ok(()),
+    let is_answered = |state: &State, id: &RequestId| {
+        state.outcome(id).is_some_and(|row| !id.is_of_job() || state.first_answer(id, row).is_ok())
+    };
+    match proposal.mark.as_ref().filter(|mark| mark.retry || mark.id.is_of_job()) {
+        Some(mark) if replica.node.read(|state| is_answered(state, &mark.id)) => Ok(()),
         Some(_) => Err(low.outcome_unknown()),
         None => Err(low),
     }

@@ -67,8 +67,11 @@ pub(super) async fn return_worker(
         ret: None,
         waiting: None,
     };
-    if request.wait.is_some() {
-        let read = v1::GetReturnRequest { name: response.return_name.clone(), read: None, wait: request.wait };
+    // The return waits for an entered job, which may in turn be waiting for this response.
+    let is_deferred = return_id == epoch;
+    if request.wait.is_some() || is_deferred {
+        let wait = request.wait.filter(|_| !is_deferred);
+        let read = v1::GetReturnRequest { name: response.return_name.clone(), read: None, wait };
         // The lease has ended, so a failed read must not claim that the call had no effect.
         response.ret = returns::get(replica, read, deadline).await.map_err(Failure::outcome_unknown)?.ret;
         response.waiting = response.ret.as_ref().and_then(|ret| ret.waiting.clone());
@@ -234,7 +237,7 @@ fn epoch_needed_error(worker: &WorkerId, job_id: &str, latest: Token) -> Failure
         .about("remuda.v1.Worker", name::worker_name(worker))
 }
 
-fn not_busy_with_job_error(replica: &Replica, worker: &WorkerId, job_id: &str) -> Failure {
+pub(crate) fn not_busy_with_job_error(replica: &Replica, worker: &WorkerId, job_id: &str) -> Failure {
     let status = replica.node.read(|state| {
         let row = state.worker(worker)?;
         Some(match row.lease() {

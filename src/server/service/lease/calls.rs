@@ -17,7 +17,7 @@ use remuda_wire::v1::lease_call::Call;
 use remuda_wire::{reasons, v1};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::acquire::{AcquireCall, LeaseTimes, is_queued};
+use super::acquire::{AcquireCall, LeaseTimes};
 use super::{
     cancel_acquire_proposal, cancel_acquire_response, requested_wait_time, return_worker_proposal,
     return_worker_response,
@@ -59,7 +59,9 @@ impl LeaseStreamHandler {
                 let wait = requested_wait_time(request.wait.as_ref());
                 Ok((proposal, ProposedCall::Acquire { call, wait, permit }))
             }
-            Some(Call::ReturnWorker(request)) => Ok((return_worker_proposal(&request)?, ProposedCall::Return)),
+            Some(Call::ReturnWorker(request)) => {
+                Ok((return_worker_proposal(&self.replica, &request)?, ProposedCall::Return))
+            }
             Some(Call::CancelAcquire(request)) => Ok((cancel_acquire_proposal(&request)?, ProposedCall::Cancel)),
             Some(Call::RenewLeases(_)) | None => {
                 let mut found = Violations::default();
@@ -132,7 +134,7 @@ impl CallBatch {
         let mut ended = CallAnswers { answers: Vec::with_capacity(calls.len() + invalid.len()), waiting: Vec::new() };
         for ((tag, call), result) in calls.into_iter().zip(results) {
             let answer = match call {
-                ProposedCall::Acquire { mut call, wait, permit } if is_queued(&result) => {
+                ProposedCall::Acquire { mut call, wait, permit } if call.is_unfinished(&result) => {
                     let replica = Arc::clone(&replica);
                     let deadline = deadline + wait;
                     let waiting = async move {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use remuda_registry::RequestId;
 use remuda_registry::{Millis, ReplicaId, SessionId};
 use remuda_wire::convert::request::parse_request_id;
 
@@ -77,7 +78,10 @@ impl LeaderFailureDetector {
     pub(super) fn keep_waiters(&self, node: &Node, requests: &[String]) {
         let now = node.clock().now();
         let waiters: Vec<_> = node.read(|state| {
-            let ids = requests.iter().filter_map(|text| parse_request_id(text).ok());
+            // The ID of an acquire by job is not one that a client may send.
+            let ids = requests
+                .iter()
+                .map(|text| parse_request_id(text).unwrap_or_else(|_| RequestId::Named(text.as_str().into())));
             ids.filter_map(|id| state.waiter_of(&id)).collect()
         });
         let mut record = self.0.lock();

@@ -153,7 +153,7 @@ fn round_trip_preserves_every_setting() {
             unique_job_ids: false,
         }),
         cleaning: Some(v1::CleaningSettings {
-            wait_for_processes: false,
+            wait_for_processes: Some(true),
             start_within: seconds(31),
             queue_max: seconds(32),
             timeout: seconds(333),

@@ -1,7 +1,10 @@
 //! Generates each kind of random command. Most are valid, and some are stale or invalid.
 
+use remuda_registry::command::JobProgress;
 use remuda_registry::command::WorkerDetails;
+use remuda_registry::plan::{OUTSIDE_PROCESSES_STEP, StepReceipt};
 use remuda_registry::worker::Source;
+use remuda_registry::{Identity, LogTime, Request, RequestId, RequestMark};
 
 use super::*;
 
@@ -223,6 +226,12 @@ impl Chaos {
             9 => receipt.measures.read_only = Some(1),
             _ => {}
         }
+        if self.bench.state.feature_level() >= remuda_registry::limits::PROCESS_WAIT_LEVEL
+            && self.rng.chance(80)
+            && let Some(step) = receipt.steps.first().cloned()
+        {
+            receipt.steps.push(StepReceipt { name: OUTSIDE_PROCESSES_STEP.into(), left: 1, ..step });
+        }
         if self.rng.chance(20) {
             receipt.declared = Some(Declaration::Broken);
         }
@@ -416,6 +425,32 @@ impl Chaos {
             work_stopped: self.rng.chance(500),
             actor: "test".into(),
         })))
+    }
+
+    /// Builds an agent's report about an entered job, or that job's own return.
+    pub(super) fn entered_job(&mut self) -> Option<Command> {
+        let row = self.worker(&[StateKind::Busy])?;
+        let (worker, epoch) = (row.id.clone(), row.token);
+        let progress = match self.rng.below(10) {
+            0 => JobProgress::Lost,
+            1 => JobProgress::Exited(self.rng.chance(500).into()),
+            2 | 3 => {
+                let lease = row.lease()?;
+                let outcome = if self.rng.chance(200) { JobOutcome::DoNotReuse } else { JobOutcome::Success };
+                let (job, secret) = (lease.job.clone(), lease.secret);
+                return Some(Command::ReturnAfterExit { worker, epoch, job, secret, outcome, exit_code: None });
+            }
+            _ => JobProgress::Commands { started: 1, ended: self.rng.chance(200).into() },
+        };
+        Some(Command::ReportEnteredJob { worker, epoch, progress })
+    }
+
+    /// Builds an acquire for one of a few jobs, which has no request ID of its own.
+    pub(super) fn acquire_by_job(&mut self) -> Request {
+        let id = RequestId::of_job(self.rng.below(4));
+        let mark =
+            RequestMark { id, identity: Identity([0; 16]), not_after: LogTime(0), retry: false, answered_below: 0 };
+        Request { mark: Some(mark), command: self.acquire() }
     }
 
     pub(super) fn confirm_stopped(&self) -> Option<Command> {

@@ -1,0 +1,175 @@
+//! Builds the view of an entered job: the file system as its caller sees it, but with the lease's own /tmp, /var/tmp and
+//! /dev/shm, and without the agent's directory.
+//!
+//! A scheduler often leaves a script or the socket of an SSH agent in /tmp. The paths that the command or its
+//! environment names are therefore mounted into the private directories. They differ between a lease's commands, so
+//! each has its own mount namespace, and shares only its processes, IPC objects and private directories.
+//!
+//! # Invariants
+//!
+//! * A named path is opened, and its mount point is created, with the caller's permissions.
+//! * No mount point is reached through a symlink, which an earlier command of the lease could have created.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{FileType, Mode, OFlags};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
+use rustix::thread::{LinkNameSpaceType, UnshareFlags};
+
+use super::{
+    FilesystemView, SHARED_MEMORY_DIRECTORY, UMASK, attach_mount, clone_mount_tree, clone_private_directories,
+    directories_to_hide, disable_device, mount, mount_kernel_file_systems, path_error, resolve_directory,
+    unshare_mounts,
+};
+use crate::os::process;
+use crate::sandbox::{Caller, ProcessSpec, shared};
+
+/// The characters that end a path inside an argument such as `--file=/tmp/a` or a shell's command line.
+const SEPARATORS: &[u8] = b" \t\n=:;,&|<>()'\"`";
+/// The variables whose directories a command needs. Others, such as `TMP`, name places that jobs would share.
+const DIRECTORY_VARIABLES: [&str; 2] = ["HOME", "PATH"];
+
+/// Enters a new mount namespace with the view of a command that `caller` has entered. `spec` describes that command.
+pub(in crate::sandbox) fn enter_callers_view(
+    view: &FilesystemView,
+    caller: &Caller,
+    spec: &ProcessSpec,
+) -> io::Result<()> {
+    rustix::process::umask(UMASK);
+    let callers_mounts = caller.has_own_mounts.then(|| open_mount_namespace(caller)).transpose()?;
+
+    unshare_mounts(if spec.joins.is_some() { UnshareFlags::empty() } else { UnshareFlags::NEWIPC })?;
+    let mut private = clone_private_directories(view)?;
+    let shown: Vec<_> = view.shown.iter().map(|it| Ok((it, clone_mount_tree(it)?))).collect::<io::Result<_>>()?;
+    let covers = directories_to_hide(view, |directory| caller.may_enter(directory))?;
+
+    let memory = resolve_directory(SHARED_MEMORY_DIRECTORY);
+    if let Some(first) = spec.joins {
+        let own = File::open("/proc/thread-self/ns/mnt")?;
+        shared::enter_mount_and_ipc_namespaces(first)?;
+        private.extend(memory.clone().map(|memory| clone_mount_tree(&memory).map(|it| (memory, it))).transpose()?);
+        shared::enter(&own, LinkNameSpaceType::Mount)?;
+    }
+    if let Some(namespace) = callers_mounts {
+        shared::enter(&namespace, LinkNameSpaceType::Mount)?;
+        unshare_mounts(UnshareFlags::empty())?;
+    }
+    view.hidden_devices.iter().try_for_each(|node| disable_device(node))?;
+
+    let points: Vec<_> = private.iter().map(|(point, _)| point.clone()).chain(memory.clone()).collect();
+    let is_private = |path: &Path| points.iter().any(|point| path.starts_with(point));
+    let cover = |directory: &Path| mount("tmpfs", directory, MountFlags::NOSUID | MountFlags::NODEV, "mode=0755");
+    // The agent's directories are covered first, because a named directory may contain them.
+    let asides = view.folders.iter().map(|folder| sibling_aside_directory(folder));
+    for directory in covers.into_iter().filter(|it| !is_private(it)).chain([view.hidden.clone()]).chain(asides) {
+        if fs::symlink_metadata(&directory).is_ok_and(|it| it.is_dir()) {
+            cover(&directory)?;
+        }
+    }
+
+    let (words, env) = spec.command_and_env();
+    let named = caller.impersonate(|| Ok(open_named_paths(&words, &env, view, &points)))?;
+    let named: Vec<_> = named.into_iter().map(|(path, file)| Ok((path, clone(&file)?))).collect::<io::Result<_>>()?;
+
+    private.iter().try_for_each(|(point, tree)| attach_mount(tree, point))?;
+    if let Some(memory) = memory.filter(|_| spec.joins.is_none()) {
+        mount("tmpfs", &memory, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
+    }
+
+    for (path, tree) in named.iter().map(|(path, tree)| (path, tree)).chain(shown.iter().map(|(path, it)| (*path, it)))
+    {
+        let create = || create_mount_point(path, is_directory(tree));
+        // Elsewhere, the path is below a cover that only the agent can write to.
+        let is_callers = is_private(path) && !named.iter().any(|(outer, _)| outer != path && path.starts_with(outer));
+        let point = if is_callers { caller.impersonate(create) } else { create() };
+        let point = point.map_err(|error| path_error("way to", path, error))?;
+        let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+        rustix::mount::move_mount(tree, c"", &point, c"", flags)
+            .map_err(|error| path_error("place", path, error.into()))?;
+    }
+    mount_kernel_file_systems()
+}
+
+/// Returns the directory next to `folder` in which cleaning keeps its files until they are deleted.
+pub(crate) fn sibling_aside_directory(folder: &Path) -> PathBuf {
+    let mut name = OsString::from(".remuda-aside-");
+    name.push(folder.file_name().unwrap_or_default());
+    folder.with_file_name(name)
+}
+
+fn open_mount_namespace(caller: &Caller) -> io::Result<File> {
+    let namespace = File::open(format!("/proc/{}/ns/mnt", caller.process.pid))?;
+    if process::is_alive(caller.process) { Ok(namespace) } else { Err(io::Error::other("the caller has exited")) }
+}
+
+/// Opens the existing paths below the `private` directories that a command needs. No result is below another.
+fn open_named_paths(
+    words: &[OsString],
+    env: &[(OsString, OsString)],
+    view: &FilesystemView,
+    private: &[PathBuf],
+) -> Vec<(PathBuf, OwnedFd)> {
+    let is_hidden = |path: &PathBuf| {
+        let is_below = |point: &PathBuf| path.starts_with(point) && path != point;
+        private.iter().any(is_below) && path.components().all(|part| part != Component::ParentDir)
+    };
+    let in_env = env.iter().flat_map(|(name, value)| {
+        let takes_directories = DIRECTORY_VARIABLES.iter().any(|known| name == known);
+        paths_in(value).filter(is_hidden).filter(move |path| takes_directories || !path.is_dir())
+    });
+    let in_words = words.iter().flat_map(|word| paths_in(word)).chain(view.folders.iter().cloned()).filter(is_hidden);
+
+    let mut opened: Vec<(PathBuf, OwnedFd)> = Vec::new();
+    for path in in_words.chain(in_env).filter(|path| !path.starts_with(&view.hidden)).collect::<BTreeSet<_>>() {
+        if opened.last().is_none_or(|(outer, _)| !path.starts_with(outer))
+            && let Ok(file) = rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+        {
+            opened.push((path, file));
+        }
+    }
+    opened
+}
+
+/// Returns `text` and each of its parts as a path. A path with spaces is found if it is all of `text`, or is quoted.
+fn paths_in(text: &OsStr) -> impl Iterator<Item = PathBuf> {
+    let text = text.as_bytes();
+    let parts = text.split(|byte| SEPARATORS.contains(byte)).chain(text.split(|byte| b"='\"".contains(byte)));
+    parts.chain([text]).map(|part| Path::new(OsStr::from_bytes(part)).components().collect())
+}
+
+/// Returns a detached clone of an opened path and the mounts below it.
+fn clone(file: &OwnedFd) -> io::Result<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE
+        | OpenTreeFlags::OPEN_TREE_CLOEXEC
+        | OpenTreeFlags::AT_EMPTY_PATH
+        | OpenTreeFlags::AT_RECURSIVE;
+    Ok(rustix::mount::open_tree(file, c"", flags)?)
+}
+
+fn is_directory(file: &OwnedFd) -> bool {
+    rustix::fs::fstat(file).is_ok_and(|status| FileType::from_raw_mode(status.st_mode) == FileType::Directory)
+}
+
+/// Opens `path` without following symlinks, and creates it and its parents if they are missing.
+fn create_mount_point(path: &Path, is_directory: bool) -> io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut opened = rustix::fs::open("/", flags, Mode::empty())?;
+    let mut names = path.iter().skip(1).peekable();
+    while let Some(name) = names.next() {
+        let created = if is_directory || names.peek().is_some() {
+            rustix::fs::mkdirat(opened.as_fd(), name, Mode::from_raw_mode(0o755))
+        } else {
+            rustix::fs::mknodat(opened.as_fd(), name, FileType::RegularFile, Mode::RUSR | Mode::WUSR, 0)
+        };
+        created.or_else(|error| if error == Errno::EXIST { Ok(()) } else { Err(error) })?;
+        opened = rustix::fs::openat(opened.as_fd(), name, flags, Mode::empty())?;
+    }
+    Ok(opened)
+}
