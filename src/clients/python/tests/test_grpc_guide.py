@@ -20,7 +20,7 @@ def test_a_worker_is_returned_with_either_call() -> None:
         guide.shell(f"endpoint={cluster.endpoints[0]}")
         available = guide.block("STATE_AVAILABLE")
 
-        assert guide.run("acquire() {") == "pools/default/workers/w-1\n"
+        assert guide.run('echo "$worker"') == "pools/default/workers/w-1\n"
         assert "renewAfter" in json.loads(guide.run("RenewJob"))["result"]
         guide.run("ReturnWorkerToPool")
         assert guide.run("GetReturn") == available

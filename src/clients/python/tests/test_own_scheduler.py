@@ -1,185 +1,183 @@
-"""Runs the guide "Use Remuda with your own scheduler" on three replicas with TLS and accounts."""
+"""Runs the guide "Use Remuda with your own scheduler" over a real sshd, on three replicas with TLS and accounts."""
 
 import os
+import re
 import shutil
-import signal
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 from guide import GRPCURL, ROOT, GuideCluster, require
 
-from remuda.v1.job_pb2 import ListEndedJobsRequest, ListEndedJobsResponse
+from remuda.v1.lease_pb2 import AcquireWorkerRequest, AcquireWorkerResponse
 from remuda.v1.worker_pb2 import Worker
 from remuda_testbed import until
 
-JOBS = int(os.environ.get("REMUDA_SCHEDULER_JOBS", "20"))
-RESTARTS = 5
+JOBS = 200
 SCHEDULERS = {"python": "python3 scheduler.py", "go": "./go-scheduler"}
-# A job that records its start, and any sign of another job or of a cleaning on its worker. An endless job still ends with
-# the test's directory.
-RECORDING_JOB = """
-top=${PWD%/*/*}
-exec 7>"$top/${PWD##*/}.user"
-flock -n 7 || echo "$1 shares its worker" >>"$top/violations"
-[ -z "$(ls -A)" ] || echo "$1 found files" >>"$top/violations"
-! pgrep --full "leftover $PWD$" >/dev/null || echo "$1 found a process" >>"$top/violations"
-echo "$1" | tee artifact >>"$top/started"
-case $1 in messy-*[05]) setsid sh -c 'sleep 2; echo late >late' leftover "$PWD" 7>&- 9>&- & ;; esac
-case $1 in endless-*) setsid sh -c 'while [ -d "$0" ]; do sleep 1; done' "$top" & ;; esac
-while [ -d "$top" ]; do
-  sleep 0.3
-  [ "$(cat artifact)" = "$1" ] || echo "$1 lost its files" >>"$top/violations"
-  case $1 in endless-*) ;; *) exit 0 ;; esac
-done
+SSHD = "/usr/sbin/sshd"
+USER_ID = 4321
+# Gives the test its own ports, users and SSH settings. Its directory leaves /tmp, which is private to each job.
+NAMESPACE_SETUP = f"""
+ip link set lo up
+mount -t tmpfs run /run && mkdir /run/sshd
+mount -t tmpfs ssh /etc/ssh
+mount --bind "$1" /mnt && chmod 755 /mnt
+(cat /etc/passwd; echo "ci:*:{USER_ID}:{USER_ID}::/mnt/ci:/bin/sh") >/run/passwd && mount --bind /run/passwd /etc/passwd
+shift && TMPDIR=/mnt REMUDA_IN_NAMESPACE=1 exec "$@"
 """
-# Wraps the guide's runner, which fails or hangs for some jobs while the file `outage` exists.
-UNRELIABLE_RUNNER = """#!/bin/sh
-[ -e outage ] && case $2 in failing-*) exit 255 ;; hanging-*) sleep 600 ;; esac
-exec bin/runner "$@"
+# A job that reports any sign of another job, and then leaves one of each kind behind.
+MESSY_JOB = """
+top=${PWD%/*/*} port=$((9000 + ${PWD##*-}))
+report() { echo "$REMUDA_JOB $1" >>"$top/records/violations"; }
+echo "$REMUDA_JOB" >>"$top/records/started"
+
+[ -z "$(ls -A)" ] || report "found files"
+[ ! -e /tmp/left ] && [ ! -e /dev/shm/left ] || report "found temporary files"
+! busybox nc 127.0.0.1 $port </dev/null 2>/dev/null || report "found a server"
+ssh-add -l >/dev/null || report "has no SSH agent"
+
+echo "$REMUDA_JOB" | tee artifact /tmp/left >/dev/shm/left
+ln "$top/records/library" library && exec 7<library
+setsid sh -c 'cd /; while sleep 0.05; do echo "$REMUDA_JOB" >"$0"; done' "$PWD/artifact" >/dev/null 2>&1 &
+setsid busybox nc -ll -p $port -e true </dev/null >/dev/null 2>&1 &
+
+sleep 0.2
+[ "$(sort -u artifact /tmp/left /dev/shm/left)" = "$REMUDA_JOB" ] || report "saw the files of another job"
 """
 
 
-@pytest.fixture
-def lab(executable, tmp_path):  # noqa: ARG001
-    require(str(GRPCURL / "grpcurl"), "jq", "fuser", "lsof", "go", "protoc-gen-go-grpc")
-    subprocess.run([ROOT / "src/clients/go-example/build", tmp_path / "go-scheduler"], check=True)
+def test_guide(executable, tmp_path):  # noqa: ARG001
+    require(str(GRPCURL / "grpcurl"), "jq", "go", "protoc-gen-go-grpc", "busybox", "ssh", SSHD)
+    if not os.environ.get("REMUDA_IN_NAMESPACE"):
+        if os.geteuid() != 0 and not os.environ.get("CI"):
+            pytest.skip("this test needs root")
+        test = [sys.executable, "-m", "pytest", "--quiet", "-p", "no:cacheprovider", f"{__file__}::test_guide"]
+        subprocess.run(["unshare", "--net", "--mount", "sh", "-ec", NAMESPACE_SETUP, "-", tmp_path, *test], check=True)
+        return
 
-    with GuideCluster("--secure", replicas=3, workers=0) as lab:
-        shutil.move(tmp_path / "go-scheduler", lab.directory)
+    with GuideCluster("--secure", replicas=3, workers=4) as lab:
         lab.set_up("own-scheduler.md")
-        yield lab
+        subprocess.run([ROOT / "src/clients/go-example/build", lab.directory / "go-scheduler"], check=True)
+        follow_the_guide(lab)
+        schedulers_survive_faults(lab)
+        a_job_reports_its_completion_over_grpc(lab)
+        a_repeated_acquire_finds_only_its_own_lease(lab)
 
 
-def test_guide(lab):
+def follow_the_guide(lab):
     guide = lab.guide
-    assert len(guide.block("# scheduler.py").splitlines()) < 80
-    guide.save("host.toml")
+    assert len(guide.block("# scheduler.py").splitlines()) <= 30
     guide.save("scheduler.py")
-    for text in ("pool apply", "agent --config", "remuda renew", "cat >bin/runner"):
-        guide.run(text)
+    guide.shell("export XDG_CONFIG_HOME=$PWD/config")
+    guide.run("pool update")
+    guide.run("remuda login")
+    start_sshd(lab)
 
-    assert guide.run("python3 scheduler.py").count("exited with 0") == 6
-    report = guide.run("grpcurl")
-    assert "RESULT_ACCEPTED" in report
-    assert "diskFreeBytes" in report
+    first = guide.run("--job first")
+    assert re.match(r"first runs in .*/work/w-\d\n", first)
+    assert re.search(r"^stop +Done +observed +\S+ +1$", first, re.MULTILINE), first
+    assert guide.run("--job steps") == "built\n"
+    assert guide.run("--job last").endswith("done\n")
 
-    the_hook_kills_a_leftover_process(lab)
-    # Without the hook, the rest of the test shows that waiting for processes is enough to keep jobs apart.
-    lab.run("pool", "update", "linux", "--set", "cleaning.hooks={}")
+    results = [line for line in guide.run("python3 scheduler.py").splitlines() if "STATE_" in line]
+    assert sorted(results) == [f"build-{number} STATE_SUCCEEDED" for number in range(1, 7)]
 
-    lab.file("job.sh", RECORDING_JOB)
-    violations = lab.file("violations", "")
-    lab.file("started", "")
-    schedulers_survive_restarts_and_leader_crashes(lab)
+
+def start_sshd(lab):
+    """Let the reader log in to every host as the user `ci`, who has saved the guide's login."""
+    Path("/mnt/ci/bin").mkdir(parents=True)
+    shutil.copy(lab.executable, "/mnt/ci/bin/remuda")
+    os.chown("/mnt/ci", USER_ID, USER_ID)
+    for key in ("host", "user"):
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", f"/etc/ssh/{key}"], check=True)
+
+    server = "HostKey /etc/ssh/host\nAuthorizedKeysFile /etc/ssh/user.pub\nStrictModes no\nListenAddress 127.0.0.1\n"
+    Path("/etc/ssh/sshd_config").write_text(f"{server}SetEnv PATH=/mnt/ci/bin:/usr/bin:/bin\nMaxStartups 100\n")
+    client = "HostName 127.0.0.1\nUser ci\nForwardAgent yes\nKexAlgorithms curve25519-sha256\nLogLevel error\n"
+    Path("/etc/ssh/ssh_config").write_text(f"{client}StrictHostKeyChecking no\nUserKnownHostsFile /dev/null\n")
+    lab.spawn("sshd", SSHD, "-D", "-e").says("Server listening")
+
+    lab.guide.shell("export SSH_AUTH_SOCK=$PWD/agent; ssh-agent -Da $SSH_AUTH_SOCK >&2 &")
+    until((lab.directory / "agent").exists)
+    lab.guide.shell("ssh-add /etc/ssh/user; ssh $(hostname) remuda login ci - <builders.invite")
+
+
+def schedulers_survive_faults(lab):
+    records = lab.directory / "records"
+    records.mkdir()
+    for name in ("started", "violations", "library"):
+        (records / name).touch()
+        os.chown(records / name, USER_ID, USER_ID)
+    lab.file("job.sh", MESSY_JOB)
+
+    # An operator's shell is in a worker's directory, and has the file open that every job links to.
+    with (records / "library").open() as library:
+        shell = lab.spawn("operator", "sleep", "3600", cwd=next(lab.directory.glob("work/w-*")), stdin=library)
+
+    def started():
+        return (records / "started").read_text().split()
+
+    def start(language):
+        lab.guide.shell(f"{SCHEDULERS[language]} {' '.join(jobs[language])} >>{language}.out & {language}=$!")
+
+    def restart_schedulers():
+        for language in SCHEDULERS:
+            lab.guide.shell(f"kill -KILL ${language} || true; wait ${language} || true")
+            start(language)
+
+    def kill_agent():
+        until(lambda: lab.kill("agent", 1 + len(started()) % 4), what="a running agent")
+
+    jobs = {language: [f"{language}-{number}" for number in range(JOBS // 2)] for language in SCHEDULERS}
     for language in SCHEDULERS:
-        a_job_is_stopped_while_its_scheduler_is_down(lab, language)
-    jobs_of_other_teams_are_ignored(lab)
-    two_copies_survive_leftovers_and_a_bad_runner(lab)
-    assert not violations.read_text()
+        start(language)
 
+    faults = [restart_schedulers, kill_agent, lab.crash_leader] * 3
+    for number, fault in enumerate(faults, 1):
+        progress = JOBS * number // (len(faults) + 1)
+        until(lambda progress=progress: len(started()) >= progress, 300, f"{progress} jobs to start")
+        fault()
 
-def the_hook_kills_a_leftover_process(lab):
-    with lab.scheduler.lease("linux", job="leftover", wait=60) as worker:
-        directory = lab.directory / "work" / worker.name.rpartition("/")[2]
-        directory.mkdir(exist_ok=True)
-        process = lab.enter_context(subprocess.Popen(["sleep", "600"], cwd=directory))
-        lab.callback(process.kill)
-
-    assert process.wait(60) == -signal.SIGKILL
-    lab.wait_for(worker.name, Worker.STATE_AVAILABLE)
-
-
-def start(lab, language, jobs):
-    lab.guide.shell(f"{SCHEDULERS[language]} linux {' '.join(jobs)} >&2 & {language}=$!")
-
-
-def kill(lab, language):
-    lab.guide.shell(f"kill -KILL ${language}; wait ${language} || true")
-
-
-def started(lab):
-    return (lab.directory / "started").read_text().split()
-
-
-def schedulers_survive_restarts_and_leader_crashes(lab):
-    jobs = {language: [f"{language}-{number}" for number in range(JOBS)] for language in SCHEDULERS}
-    # An endless job keeps each scheduler running, and must keep its worker through every restart.
-    arguments = {language: [f"endless-{language}", *own] for language, own in jobs.items()}
-    for language in SCHEDULERS:
-        start(lab, language, arguments[language])
-
-    for number in range(1, RESTARTS + 2):
-        progress = 2 + 2 * JOBS * number // (RESTARTS + 1)
-        until(lambda progress=progress: len(started(lab)) >= progress, 300, f"{progress} jobs to start")
-        if number in (2, 4):
-            lab.crash_leader()
-        for language in SCHEDULERS if number <= RESTARTS else ():
-            kill(lab, language)
-            start(lab, language, arguments[language])
-
+    until(lambda: len(set(started())) == JOBS, 300, "all jobs to start")
     for language, own in jobs.items():
-        lab.run("stop", f"endless-{language}")
         lab.guide.shell(f"wait ${language}")
-        assert {(lab.directory / "jobs" / job).read_text() for job in own} == {"0\n"}
-    assert sorted(started(lab)) == sorted(job for own in arguments.values() for job in own)
-    until(lambda: {worker.state for worker in lab.admin.workers("linux")} == {Worker.STATE_AVAILABLE})
+        results = re.findall(r"(\w+-\d+) (STATE_[A-Z]+)", (lab.directory / f"{language}.out").read_text())
+        assert set(results) == {(job, "STATE_SUCCEEDED") for job in own}
+    assert len(started()) == JOBS
+    assert not (records / "violations").read_text()
+    assert shell.poll() is None
+
+    # A lease that a scheduler did not need expires by itself.
+    until(lambda: {worker.state for worker in lab.admin.workers()} == {Worker.STATE_AVAILABLE}, 90)
+    assert subprocess.run(["pgrep", "--uid", str(USER_ID), "--ns", str(os.getpid()), "--nslist", "net"], check=False).returncode == 1
+    print(lab.run("pool", "stats", "default", "-o", "json"))
+    print(lab.run("pool", "stats", "default"))
+    assert False
 
 
-def a_job_is_stopped_while_its_scheduler_is_down(lab, language):
-    job = f"endless-stopped-{language}"
-    start(lab, language, [job])
-    until(lambda: job in started(lab))
-    kill(lab, language)
-
-    lab.run("stop", job)
-    (worker,) = (worker for worker in lab.admin.workers("linux") if worker.handover.job_id == job)
-    start(lab, language, [job])
-    lab.wait_for(worker.name, Worker.STATE_AVAILABLE)
-    assert lab.guide.shell(f"runner status {job}; wait ${language}") == "stopped\n"
-
-
-def jobs_of_other_teams_are_ignored(lab):
-    for language in SCHEDULERS:
-        job = f"shared-{language}"
-        lab.guide.shell(f"remuda account create {language} --role client --out {language}.token")
-        with lab.admin.lease("linux", job=job, wait=60) as stopped:
-            lab.run("stop", job)
-            with lab.connect(f"{language}.token").lease("linux", job=job, wait=60):
-                start(lab, language, [job])
-                until(lambda job=job: job in started(lab))
-                assert lab.guide.shell(f"wait ${language}; runner status {job}") == "0\n"
-            stopped.give_back()
+def a_job_reports_its_completion_over_grpc(lab):
+    request = """'{"worker": "'$REMUDA_WORKER'", "jobId": "reporter", "workStopped": true, "wait": "600s"}'"""
+    lab.file(
+        "report.sh",
+        f'grpcurl -cacert $REMUDA_CACERT -H "authorization: Bearer $(cat $REMUDA_TOKEN_FILE)" -d {request} '
+        "${REMUDA_ENDPOINTS%%,*} remuda.v1.LeaseService/ReturnWorkerToPool | jq -r .waiting.reason; sleep 1; echo alive",
+    )
+    worker = acquire(lab.scheduler, "reporter").worker
+    assert lab.guide.shell(f"remuda enter {worker} --job reporter --keep -- sh $PWD/report.sh") == "JOB_RUNNING\nalive\n"
+    lab.wait_for(worker, Worker.STATE_AVAILABLE)
 
 
-def two_copies_survive_leftovers_and_a_bad_runner(lab):
-    lab.guide.shell("sed 's/host-agent/second-agent/; s/slot/spare/; s/count = 4/count = 8/' host.toml >second.toml")
-    lab.file("runner", UNRELIABLE_RUNNER).chmod(0o755)
-    outage = lab.file("outage", "")
-    lab.guide.shell("remuda agent --config second.toml & PATH=$PWD:$PATH; schedulers=()")
+def a_repeated_acquire_finds_only_its_own_lease(lab):
+    lease = acquire(lab.scheduler, "repeated")
+    assert acquire(lab.scheduler, "repeated").epoch == lease.epoch
+    assert acquire(lab.admin, "repeated").epoch != lease.epoch
 
-    stuck = {f"{kind}-{language}" for kind in ("failing", "hanging") for language in SCHEDULERS}
-    jobs = {f"messy-{language}-{number}" for number in range(JOBS) for language in SCHEDULERS}
-    for language in [*SCHEDULERS] * 2:
-        start(lab, language, [job for job in [*stuck, *jobs] if language in job])
-        lab.guide.shell("schedulers+=($!)")
 
-    def deadlines():
-        return {
-            worker.lease.job_id: worker.lease.deadline_ms
-            for worker in lab.admin.workers("linux")
-            if worker.HasField("lease")
-        }
-
-    until(lambda: jobs <= set(started(lab)) and set(deadlines()) == stuck, 600, "the other jobs to finish")
-    before = deadlines()
-    until(lambda: all(deadlines()[job] > before[job] for job in stuck), 60, "the stuck jobs to be renewed")
-
-    outage.unlink()
-    lab.guide.shell('for scheduler in "${schedulers[@]}"; do wait $scheduler; done')
-    assert {(lab.directory / "jobs" / job).read_text() for job in jobs | stuck} == {"0\n"}
-    listed = lab.admin.call(ListEndedJobsRequest(parent="pools/linux", page_size=1000), ListEndedJobsResponse).jobs
-    assert sorted(job.job_id for job in listed if job.job_id in jobs | stuck) == sorted(jobs | stuck)
-    until(lambda: {worker.state for worker in lab.admin.workers("linux")} == {Worker.STATE_AVAILABLE})
+def acquire(client, job):
+    request = AcquireWorkerRequest(pool="pools/default", job_id=job, wait={"seconds": 60})
+    return client.call(request, AcquireWorkerResponse).lease
 
 
 def test_java_stubs_compile(tmp_path):
