@@ -24,6 +24,7 @@
 //!   tools, which the operator names, may contain symlinks.
 
 mod entered;
+mod named_paths;
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd as _, OwnedFd};

@@ -1,28 +1,26 @@
-//! Builds the view of an entered job: the file system as its caller sees it, but with the lease's own /tmp, /var/tmp and
-//! /dev/shm, and without the agent's directory.
+//! Builds the view of an entered job: the file system as its caller sees it, but with the lease's own /tmp, /var/tmp
+//! and /dev/shm, and without the agent's directory.
 //!
-//! A scheduler often leaves a script or the socket of an SSH agent in /tmp. The paths that the command or its
-//! environment names are therefore mounted into the private directories. They differ between a lease's commands, so
-//! each has its own mount namespace, and shares only its processes, IPC objects and private directories.
+//! The paths that a command needs from those directories differ between a lease's commands (see `named_paths.rs`). Each
+//! command therefore has its own mount namespace, and shares only its processes, IPC objects and private directories.
 //!
 //! # Invariants
 //!
 //! * A named path is opened, and its mount point is created, with the caller's permissions.
 //! * No mount point is reached through a symlink, which an earlier command of the lease could have created.
 
-use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 
+use super::named_paths::{self, NamedPaths};
 use super::{
     FilesystemView, SHARED_MEMORY_DIRECTORY, UMASK, attach_mount, clone_mount_tree, clone_private_directories,
     directories_to_hide, disable_device, mount, mount_kernel_file_systems, path_error, resolve_directory,
@@ -30,11 +28,6 @@ use super::{
 };
 use crate::os::process;
 use crate::sandbox::{Caller, ProcessSpec, shared};
-
-/// The characters that end a path inside an argument such as `--file=/tmp/a` or a shell's command line.
-const SEPARATORS: &[u8] = b" \t\n=:;,&|<>()'\"`";
-/// The variables whose directories a command needs. Others, such as `TMP`, name places that jobs would share.
-const DIRECTORY_VARIABLES: [&str; 2] = ["HOME", "PATH"];
 
 /// Enters a new mount namespace with the view of a command that `caller` has entered. `spec` describes that command.
 pub(in crate::sandbox) fn enter_callers_view(
@@ -75,13 +68,20 @@ pub(in crate::sandbox) fn enter_callers_view(
     }
 
     let (words, env) = spec.command_and_env();
-    let named = caller.impersonate(|| Ok(open_named_paths(&words, &env, view, &points)))?;
-    let named: Vec<_> = named.into_iter().map(|(path, file)| Ok((path, clone(&file)?))).collect::<io::Result<_>>()?;
+    let NamedPaths { files, shared } = caller.impersonate(|| Ok(NamedPaths::open(&words, &env, view, &points)))?;
+    let mut named: Vec<_> = shared.into_iter().map(|(path, it)| Ok((path, clone(&it)?))).collect::<io::Result<_>>()?;
 
     private.iter().try_for_each(|(point, tree)| attach_mount(tree, point))?;
     if let Some(memory) = memory.filter(|_| spec.joins.is_none()) {
         mount("tmpfs", &memory, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
     }
+
+    caller.impersonate(|| {
+        named.retain(|(path, tree)| is_directory(tree) || !named_paths::belongs_to_job(path));
+        files.iter().try_for_each(|(path, file)| {
+            named_paths::copy_if_newer(file, path).map_err(|error| path_error("copy of", path, error))
+        })
+    })?;
 
     for (path, tree) in named.iter().map(|(path, tree)| (path, tree)).chain(shown.iter().map(|(path, it)| (*path, it)))
     {
@@ -109,43 +109,8 @@ fn open_mount_namespace(caller: &Caller) -> io::Result<File> {
     if process::is_alive(caller.process) { Ok(namespace) } else { Err(io::Error::other("the caller has exited")) }
 }
 
-/// Opens the existing paths below the `private` directories that a command needs. No result is below another.
-fn open_named_paths(
-    words: &[OsString],
-    env: &[(OsString, OsString)],
-    view: &FilesystemView,
-    private: &[PathBuf],
-) -> Vec<(PathBuf, OwnedFd)> {
-    let is_hidden = |path: &PathBuf| {
-        let is_below = |point: &PathBuf| path.starts_with(point) && path != point;
-        private.iter().any(is_below) && path.components().all(|part| part != Component::ParentDir)
-    };
-    let in_env = env.iter().flat_map(|(name, value)| {
-        let takes_directories = DIRECTORY_VARIABLES.iter().any(|known| name == known);
-        paths_in(value).filter(is_hidden).filter(move |path| takes_directories || !path.is_dir())
-    });
-    let in_words = words.iter().flat_map(|word| paths_in(word)).chain(view.folders.iter().cloned()).filter(is_hidden);
-
-    let mut opened: Vec<(PathBuf, OwnedFd)> = Vec::new();
-    for path in in_words.chain(in_env).filter(|path| !path.starts_with(&view.hidden)).collect::<BTreeSet<_>>() {
-        if opened.last().is_none_or(|(outer, _)| !path.starts_with(outer))
-            && let Ok(file) = rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
-        {
-            opened.push((path, file));
-        }
-    }
-    opened
-}
-
-/// Returns `text` and each of its parts as a path. A path with spaces is found if it is all of `text`, or is quoted.
-fn paths_in(text: &OsStr) -> impl Iterator<Item = PathBuf> {
-    let text = text.as_bytes();
-    let parts = text.split(|byte| SEPARATORS.contains(byte)).chain(text.split(|byte| b"='\"".contains(byte)));
-    parts.chain([text]).map(|part| Path::new(OsStr::from_bytes(part)).components().collect())
-}
-
 /// Returns a detached clone of an opened path and the mounts below it.
-fn clone(file: &OwnedFd) -> io::Result<OwnedFd> {
+fn clone(file: &File) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH
@@ -166,7 +131,7 @@ fn create_mount_point(path: &Path, is_directory: bool) -> io::Result<OwnedFd> {
         let created = if is_directory || names.peek().is_some() {
             rustix::fs::mkdirat(opened.as_fd(), name, Mode::from_raw_mode(0o755))
         } else {
-            rustix::fs::mknodat(opened.as_fd(), name, FileType::RegularFile, Mode::RUSR | Mode::WUSR, 0)
+            named_paths::create_placeholder(opened.as_fd(), name)
         };
         created.or_else(|error| if error == Errno::EXIST { Ok(()) } else { Err(error) })?;
         opened = rustix::fs::openat(opened.as_fd(), name, flags, Mode::empty())?;
