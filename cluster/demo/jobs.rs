@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::ops::RangeInclusive;
+use std::path::Path;
 use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -15,7 +16,7 @@ pub(crate) const SLEEP_MARK: &str = "86417";
 /// The number of jobs that are submitted at once. It exceeds the number of workers, so some jobs wait in the queue.
 const CONCURRENCY: usize = 6;
 
-/// A job that has been submitted with `remuda run`.
+/// A job that has been started with `remuda run` or `remuda enter`.
 pub(crate) struct Running {
     id: String,
     expected_status: i32,
@@ -80,18 +81,30 @@ pub(crate) fn start_paused(cli: &Cli, number: u32) -> Result<(Running, String)> 
     Ok((job, short(worker.trim()).to_owned()))
 }
 
-/// Starts a job that writes files in three places, runs `script` and exits with `status`.
+/// Leases a worker, and starts a job with `remuda enter` that leaves a daemon behind.
+pub(crate) fn start_entered(cli: &Cli, number: u32, lease_file: &Path) -> Result<Running> {
+    let lease_file = lease_file.display().to_string();
+    cli.run(&["acquire", "--pool", "default", "--job", &id(number), "--wait", "60s", "--lease-file", &lease_file])?;
+    let daemon = format!("(cd / && exec setsid sleep {SLEEP_MARK}) >/dev/null 2>&1 </dev/null &");
+    spawn(cli, number, &["enter", "--lease-file", &lease_file], &daemon, 0)
+}
+
+/// Starts a job with `remuda run` and these `flags`.
 fn start(cli: &Cli, number: u32, flags: &[&str], script: &str, status: i32) -> Result<Running> {
     let id = id(number);
+    spawn(cli, number, &[&["run", "--pool", "default", "--job", &id, "--wait", "60s"], flags].concat(), script, status)
+}
+
+/// Has a subcommand of `remuda` start a job that writes files in three places, runs `script` and exits with `status`.
+fn spawn(cli: &Cli, number: u32, subcommand: &[&str], script: &str, status: i32) -> Result<Running> {
     let script = format!(
         "set -e; mkdir -p build/deep/er; head -c 200000 /dev/zero > build/deep/er/object.o; \
          head -c 100000 /dev/zero > \"$TMPDIR/scratch.{number}\"; \
          echo secret-of-{number} > $REMUDA_FOLDERS/left-by-{number}; {script} exit {status}"
     );
-    let args = [&["run", "--pool", "default", "--job", &id, "--wait", "60s"], flags, &["--", "sh", "-c", &script]];
-    let child =
-        cli.command(&args.concat()).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    Ok(Running { id, expected_status: status, child })
+    let args = [subcommand, &["--", "sh", "-c", &script]].concat();
+    let child = cli.command(&args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    Ok(Running { id: id(number), expected_status: status, child })
 }
 
 impl Running {

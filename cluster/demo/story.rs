@@ -26,12 +26,14 @@ use crate::report::Verdict;
 const WORKERS: u32 = 4;
 /// The jobs over which the metrics are measured.
 const MEASURED_JOBS: RangeInclusive<u32> = 1..=100;
+/// The job that is started with `remuda enter`.
+const ENTERED_JOB: u32 = 101;
 /// The job during which a worker becomes unhealthy.
-const UNHEALTHY_JOB: u32 = 101;
+const UNHEALTHY_JOB: u32 = 102;
 /// The jobs that run while that worker is in Maintenance.
-const JOBS_DURING_MAINTENANCE: RangeInclusive<u32> = 102..=109;
+const JOBS_DURING_MAINTENANCE: RangeInclusive<u32> = 103..=110;
 /// The job during whose return the leader is killed.
-const STUBBORN_JOB: u32 = 110;
+const STUBBORN_JOB: u32 = 111;
 /// How long to wait for a new leader on a busy machine.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for any other condition on a busy machine.
@@ -62,6 +64,7 @@ pub(crate) fn run(verbose: bool) -> Result<bool> {
 
     let mut demo = Demo::start(temp.path(), &directories)?;
     let (stats, measured) = demo.run_measured_jobs()?;
+    demo.enter_job(temp.path())?;
     demo.fail_health_check(&directories.services)?;
     demo.kill_leader_during_return()?;
 
@@ -146,9 +149,21 @@ impl Demo {
         Ok((pool_stats(cli)?, returns))
     }
 
+    /// Leases a worker, and starts a job on it as another scheduler would. The lease's file is kept in `directory`.
+    fn enter_job(&mut self, directory: &Path) -> Result<()> {
+        println!("\n3. Start a job from your own scheduler, with `remuda enter` in front of its command");
+        let cli = &self.cluster.cli;
+        self.finished.push(jobs::start_entered(cli, ENTERED_JOB, &directory.join("entered.lease"))?.wait()?);
+        let ended = wait_for_return(cli, ENTERED_JOB, |ret| ret.ended_revision != 0)?;
+        let stopped: u64 = ended.receipt.steps.iter().filter(|step| step.name == "stop").map(|it| it.removed).sum();
+        println!("   The job left a daemon behind, and the cleaning of {} stopped it.", short(&ended.worker));
+        self.verdict.says(stopped == 1, format!("the cleaning stopped {stopped} process of the entered job"));
+        Ok(())
+    }
+
     /// Breaks the service that one worker's probe checks, runs more jobs, and repairs the service.
     fn fail_health_check(&mut self, services: &Path) -> Result<()> {
-        println!("\n3. Make one worker unhealthy");
+        println!("\n4. Make one worker unhealthy");
         let cli = &self.cluster.cli;
         let (job, worker) = jobs::start_paused(cli, UNHEALTHY_JOB)?;
         fs::remove_file(services.join(&worker))?;
@@ -178,7 +193,7 @@ impl Demo {
 
     /// Kills the leader with SIGKILL while a worker is Cleaning, and waits for its successor to complete the return.
     fn kill_leader_during_return(&mut self) -> Result<()> {
-        println!("\n4. Kill the leader in the middle of a return");
+        println!("\n5. Kill the leader in the middle of a return");
         let cli = &self.cluster.cli;
         let leader = self.cluster.leader(ELECTION_TIMEOUT)?;
         let pid = i32::try_from(self.cluster.replica(&leader)?.pid).ok().and_then(Pid::from_raw);
