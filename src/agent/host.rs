@@ -105,6 +105,7 @@ pub(crate) struct Host {
     archive: Archive,
     due_rechecks: due_rechecks::DueRechecks,
     folder_claims: folder_claims::FolderClaims,
+    cleaned_jobs: last_job::CleanedJobs,
 }
 
 /// The contents of `host.json`, which must stay the same across restarts.
@@ -167,6 +168,7 @@ impl Host {
             distance: Arc::default(),
             due_rechecks: due_rechecks::DueRechecks::default(),
             folder_claims: folder_claims::FolderClaims::default(),
+            cleaned_jobs: last_job::CleanedJobs::default(),
         };
         host.record_operator_mounts(&host.state.join("workers"))?;
         Ok(Arc::new(host))

@@ -17,7 +17,7 @@ pub(crate) use blocking::spawn_blocking_in_span;
 pub(crate) use boundary::{ProcessSearchScope, accept_lost_boundaries};
 pub(crate) use control::{Backoff, StepControl, StepError, log_and_continue};
 pub(crate) use evidence::{MAX_EVIDENCE_BYTES, StepEvidence, StepTally, truncate, with_output};
-pub(crate) use outsiders::{find_outside_processes, report_bystanders};
+pub(crate) use outsiders::{OutsideProcesses, find_outside_processes, report_bystanders};
 pub(crate) use stop::{end_job_processes, grace_within, kill_remaining_processes, stop, stop_lease};
 pub(crate) use target::Target;
 pub(crate) use target::{duration_or, duration_to_proto};

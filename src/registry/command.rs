@@ -549,12 +549,14 @@ pub struct ReturnJob {
 /// The state of the commands that have entered a lease, as the worker's agent reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobProgress {
-    /// The job continues. Both counts only grow, so a delayed report can be recognized.
+    /// The job continues. The counts only grow, so a delayed report can be recognized.
     Commands {
         /// The number of commands that have entered the lease.
         started: u32,
         /// The number of those that have ended.
         ended: u32,
+        /// The number of those that have exited with a nonzero status, and the status of the last of them.
+        failed: (u32, u8),
     },
     /// The job's last command has exited with this status.
     Exited(u8),

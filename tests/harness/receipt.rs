@@ -2,7 +2,8 @@
 
 use remuda_registry::Millis;
 use remuda_registry::plan::{
-    CheckOutcome, CheckReceipt, CleaningPlan, Evidence, Measures, Receipt, StepOutcome, StepReceipt,
+    CheckOutcome, CheckReceipt, CleaningPlan, Evidence, Measures, OUTSIDE_PROCESSES_STEP, Receipt, StepOutcome,
+    StepReceipt,
 };
 
 /// Returns the receipt of a run in which every step, probe and measurement passed.
@@ -24,9 +25,10 @@ pub fn clean(plan: &CleaningPlan, generation: u64) -> Receipt {
         evidence: Evidence::default(),
     };
 
+    let search = (!plan.folders.is_empty()).then(|| step(&OUTSIDE_PROCESSES_STEP.into()));
     Receipt {
         generation,
-        steps: plan.steps.iter().map(|planned| step(&planned.name)).collect(),
+        steps: plan.steps.iter().map(|planned| step(&planned.name)).chain(search).collect(),
         measures: Measures {
             disk_free_bytes: Some(100 << 30),
             disk_free_permille: Some(900),

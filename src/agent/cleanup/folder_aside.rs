@@ -113,8 +113,8 @@ fn open_sibling(directory: &Path, openat2: bool) -> io::Result<(OwnedFd, CString
     Ok((open_existing(path.parent().unwrap_or(&path), openat2)?, name, sibling))
 }
 
-/// Exchanges `directory` for an empty one with the same attributes, which leaves the old one in `batch`. Returns `false`
-/// if something depends on the directory's identity.
+/// Exchanges `directory` for an empty one with the same attributes, which leaves the old one in `batch`. Returns
+/// `false` if something depends on the directory's identity.
 fn exchange(directory: &Path, top: &OwnedFd, batch: &Path, openat2: bool) -> io::Result<bool> {
     let pids: Vec<_> = process::all()?.processes.iter().map(|process| process.id.pid).collect();
     let has_quota = rustix::fs::ioctl_getflags(top).is_ok_and(|flags| flags.contains(IFlags::PROJECT_INHERIT));

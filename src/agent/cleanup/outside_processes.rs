@@ -3,8 +3,8 @@
 //! The search follows the `pre_clean` hook, which may kill such processes, and precedes the steps that empty the
 //! directories or reset the worker. It is reported as an additional step.
 //!
-//! A run waits only briefly, and then reports the processes. The registry responds with another run, which waits for them
-//! before it takes a cleaning slot. Nothing is searched if the pool has turned off `cleaning.wait_for_processes`.
+//! A run waits only briefly, and then reports the processes. The registry responds with another run, which waits for
+//! them before it takes a cleaning slot. Nothing is searched if the pool has turned off `cleaning.wait_for_processes`.
 //!
 //! # Invariants
 //!
@@ -15,16 +15,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use remuda_wire::OUTSIDE_PROCESSES_STEP;
 use remuda_wire::v1::step::Kind;
 use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{CleaningPlan, StepResult};
+use remuda_wire::{NOT_COVERED, OUTSIDE_PROCESSES_STEP};
 use rustix::time::{ClockId, clock_gettime};
 use tokio_util::sync::CancellationToken;
 
 use crate::directories;
 use crate::os::process::Process;
-use crate::processes::{StepTally, Target, duration_to_proto, find_outside_processes, spawn_blocking_in_span};
+use crate::processes::{
+    OutsideProcesses, StepTally, Target, duration_to_proto, find_outside_processes, spawn_blocking_in_span,
+};
 
 /// The unit of the start times in /proc.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
@@ -129,10 +131,14 @@ async fn search(
         let found = spawn_blocking_in_span(move || {
             let found = find_outside_processes(&directories, since)?;
             // A process may have passed the directory to a new child, and exited before it was inspected.
-            if found.is_empty() { find_outside_processes(&directories, since) } else { Ok(found) }
+            if found.users.is_empty() { find_outside_processes(&directories, since) } else { Ok(found) }
         });
-        let found = found.await??;
+        let OutsideProcesses { users: found, unreadable } = found.await??;
         if found.is_empty() {
+            if let Some(example) = unreadable.first().map(Process::shown) {
+                let summary = format!("{NOT_COVERED}processes that the agent may not inspect, such as {example}");
+                tally.evidence.set_summary(summary);
+            }
             awaited.iter().for_each(|process| tally.evidence.note("waited-for", process.shown()));
         }
         if awaited.is_empty() {

@@ -205,7 +205,7 @@ fn unseen_by_step(step: Kind, start: JobStart) -> Option<&'static str> {
             Some("what ran outside the lease's boundary")
         }
         (JobStart::EnteredWithoutNamespaces, Kind::Temp | Kind::Ipc) => {
-            Some("/tmp, /dev/shm and IPC objects, which the job shared because the host has no namespaces")
+            Some("/tmp, /dev/shm and IPC objects, which the job shared because it ran without namespaces")
         }
         _ => None,
     }

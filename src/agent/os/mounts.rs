@@ -41,7 +41,7 @@ pub(crate) fn root_of(process: &str) -> io::Result<Option<(Vec<u8>, Mount)>> {
     let table = kernel::read(format!("/proc/{process}/mountinfo"))?;
     let id = |line: &[u8]| line.split(|byte| *byte == b' ').next().map(<[u8]>::to_vec);
     let mounts = table.split(|byte| *byte == b'\n').filter_map(|line| id(line).zip(parse(line)));
-    Ok(mounts.filter(|(_, mount)| mount.point == Path::new("/")).last())
+    Ok(mounts.rev().find(|(_, mount)| mount.point == Path::new("/")))
 }
 
 /// Returns `true` if `directory` or a part of it is bind-mounted in the mount namespace of any of these processes.

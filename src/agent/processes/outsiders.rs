@@ -1,8 +1,8 @@
 //! Reports processes that use a worker's directories although they are outside its jobs' boundaries.
 //!
 //! Such a process may be an operator's shell, an editor, a service of the host that works for a job, or the work of a
-//! holder that uses SSH. These look alike, so they are never killed. The cleaning waits for those that use the pool's extra
-//! directories (see `cleanup/outside_processes.rs`).
+//! holder that uses SSH. These look alike, so they are never killed. The cleaning waits for those that use the pool's
+//! extra directories (see `cleanup/outside_processes.rs`).
 //!
 //! Open files are inspected only for recent processes, because inspecting those of all processes would take longer than
 //! the rest of the cleaning run. An older process is only found by its working directory.
@@ -42,13 +42,26 @@ pub(crate) fn report_bystanders(scope: &ProcessSearchScope, evidence: &mut StepE
     Ok(!bystanders.is_empty())
 }
 
-/// Returns the processes that use `directories` and started at or after `since`, in clock ticks after the boot.
-pub(crate) fn find_outside_processes(directories: &[PathBuf], since: u64) -> io::Result<Vec<Process>> {
-    let recent = listing::list_processes_since(since)?.processes;
-    let is_user = |process: &Process| {
-        uses(process, &[directories, &mounts::paths_in_other_namespace(process.id.pid, directories)].concat())
-    };
-    Ok(recent.into_iter().filter(|process| !is_agent(process) && is_user(process)).collect())
+/// The result of a search for the processes that use some directories.
+#[derive(Default)]
+pub(crate) struct OutsideProcesses {
+    pub(crate) users: Vec<Process>,
+    /// The processes that the agent may not inspect.
+    pub(crate) unreadable: Vec<Process>,
+}
+
+/// Searches the processes that started at or after `since`, in clock ticks after the boot.
+pub(crate) fn find_outside_processes(directories: &[PathBuf], since: u64) -> io::Result<OutsideProcesses> {
+    let mut found = OutsideProcesses::default();
+    for process in listing::list_processes_since(since)?.processes.into_iter().filter(|process| !is_agent(process)) {
+        let paths = [directories, &mounts::paths_in_other_namespace(process.id.pid, directories)].concat();
+        match process::ties(process.id.pid, &paths) {
+            Ok(Some(_)) => found.users.push(process),
+            Ok(None) => {}
+            Err(_) => found.unreadable.push(process),
+        }
+    }
+    Ok(found)
 }
 
 fn uses(process: &Process, directories: &[PathBuf]) -> bool {

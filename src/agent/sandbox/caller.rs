@@ -1,7 +1,7 @@
 //! Reads the identity of a process that calls `remuda enter`, and gives it to the command that is started for it.
 //!
-//! The command is a child of the supervisor, so it would otherwise inherit the agent's privileges. Everything here comes
-//! from the kernel, and nothing from the caller's request.
+//! The command is a child of the supervisor, so it would otherwise inherit the agent's privileges. Everything here
+//! comes from the kernel, and nothing from the caller's request.
 //!
 //! # Invariants
 //!
@@ -85,8 +85,8 @@ impl ProcessStatus {
 }
 
 impl Caller {
-    /// Identifies the process `peer` at the other end of a socket. Fails if this agent cannot run a command with exactly that
-    /// process's privileges. `has_namespaces` says whether jobs get their own namespaces.
+    /// Identifies the process `peer` at the other end of a socket. Fails if this agent cannot run a command with
+    /// exactly that process's privileges. `has_namespaces` says whether jobs get their own namespaces.
     pub(crate) fn identify(peer: UCred, has_namespaces: bool) -> io::Result<Self> {
         let refuse = |why: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         let Some(peer_pid) = peer.pid().and_then(Pid::from_raw) else {

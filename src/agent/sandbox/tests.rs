@@ -407,8 +407,8 @@ async fn cleans_up_leftovers_from_before_namespaces_were_enabled() {
     let receipt = cleanup::clean_for_test(&again, 8).await;
     assert!(receipt.steps.iter().all(|step| step.observed), "{receipt:#?}");
     assert!(!Path::new(&left).exists(), "{receipt:#?}");
-    let marks = || fs::read_dir(again.kept()).unwrap().count();
-    assert_eq!(marks(), 0, "cleaning must remove the marker");
+    let kept: Vec<_> = fs::read_dir(again.kept()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(kept, ["last-job"], "cleaning must remove the marker");
 }
 
 #[tokio::test]

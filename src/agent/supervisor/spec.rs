@@ -18,7 +18,7 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
-use rustix::fs::{Gid, Mode, Uid};
+use rustix::fs::{AtFlags, Gid, Mode, Uid};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -543,7 +543,13 @@ fn chown_extra_directory(directory: &Path, owner: Option<(u32, u32)>, openat2: b
     let name = directory.file_name().unwrap_or(OsStr::new("."));
     let Some(parent) = open::open_directory(parent, openat2)? else { return Ok(false) };
     match rustix::fs::mkdirat(parent.as_fd(), name, Mode::RWXU) {
-        Ok(()) | Err(Errno::EXIST | Errno::ROFS | Errno::ACCESS | Errno::PERM) => {}
+        // Between jobs, the directory belongs to the owner of its parent, who may want to put a job's inputs there.
+        Ok(()) => {
+            let status = rustix::fs::fstat(&parent)?;
+            let (uid, gid) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
+            let _ = rustix::fs::chownat(&parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW);
+        }
+        Err(Errno::EXIST | Errno::ROFS | Errno::ACCESS | Errno::PERM) => {}
         Err(error) => return Err(error.into()),
     }
 

@@ -206,12 +206,12 @@ impl Cleaner for HostCleaner {
             }
 
             let is_clean = receipt.as_ref().is_ok_and(reports_clean_worker);
-            if is_clean
-                && plan.steps.iter().any(|step| step.kind() != Kind::Stop)
-                && let Err(error) = lease_folders::replace(&roots, &plan.folders)
-            {
-                tracing::error!(worker, %error, "cannot record cleaning.folders");
-                return None;
+            if is_clean && plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
+                crate::host::last_job::forget(&roots);
+                if let Err(error) = lease_folders::replace(&roots, &plan.folders) {
+                    tracing::error!(worker, %error, "cannot record cleaning.folders");
+                    return None;
+                }
             }
 
             let records_paths = is_lease_only && is_clean;

@@ -151,7 +151,8 @@ impl Executions {
     }
 
     /// Recovers after an agent restart. Kills the commands that were started by callers other than the lease's holder,
-    /// because nothing monitors their temporary access any more. Also resumes renewing the leases of detached and entered jobs.
+    /// because nothing monitors their temporary access any more. Also resumes renewing the leases of detached and
+    /// entered jobs.
     pub(crate) async fn resume(&self) {
         for handle in self.workers.handles() {
             // If the worker's directory cannot be read, there is nothing to resume. Its next cleaning run reports the

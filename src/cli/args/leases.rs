@@ -321,7 +321,7 @@ pub(crate) enum OutcomeArg {
     Success,
     /// The job failed, but the worker is fine. It is cleaned and leased again
     Failure,
-    /// The worker is broken. The job is stopped, and the worker waits in Maintenance for an operator
+    /// The worker is broken. Once the job's processes have ended, it waits in Maintenance for an operator
     Broken,
     /// The worker must not be used again. It is cleaned and then retired
     #[value(name = "do_not_reuse", alias = "do-not-reuse")]

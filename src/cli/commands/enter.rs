@@ -19,6 +19,7 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use tokio::signal::unix::SignalKind;
 
 use crate::args::{Context, EnterArgs};
+use crate::commands::acquire::report_own_return;
 use crate::commands::remote::exit_status::{exit_notes, into_exit_code, shell_status};
 use crate::commands::remote::relayed_signals::RelayedSignals;
 use crate::error::Failure;
@@ -46,7 +47,12 @@ async fn run_inside_lease(context: &Context, args: EnterArgs) -> Result<u8, Fail
 
     let granted_revision = granted.header.map_or(0, |header| header.revision);
     let request = EnterRequest {
-        lease: Some(LeaseProof { worker, epoch: granted.epoch, secret: granted.ticket, granted_revision }),
+        lease: Some(LeaseProof {
+            worker: worker.clone(),
+            epoch: granted.epoch,
+            secret: granted.ticket,
+            granted_revision,
+        }),
         command: args.command.iter().map(|word| word.as_bytes().to_vec()).collect(),
         env: std::env::vars_os().map(|(name, value)| [name.as_bytes(), b"=", value.as_bytes()].concat()).collect(),
         keep: args.keep,
@@ -68,6 +74,10 @@ async fn run_inside_lease(context: &Context, args: EnterArgs) -> Result<u8, Fail
     };
 
     let exit = response.exit.ok_or_else(|| Failure::other(remuda_daemon::escape::line(&response.error).to_string()))?;
+    if !args.keep {
+        report_own_return(&worker, granted.epoch);
+    }
+
     // The hints are about the differences between this machine and a worker.
     exit_notes(&exit).into_iter().filter(|note| !note.starts_with("hint:")).for_each(print_note);
     Ok(shell_status(&exit))

@@ -129,7 +129,7 @@ async fn return_from_lease_file(client: &Client, args: &ReturnArgs) -> Result<Be
 
     let begun = client.begin_return_with_exit_status(&key, job_outcome(args.outcome), args.exit_code).await;
     if begun.is_ok() {
-        report_own_return(&key);
+        report_own_return(&key.worker, key.epoch);
     }
     // The removal of the inherited file also tells `remuda acquire` that the worker was returned, and was not lost.
     if begun.is_ok() || (matches!(begun, Err(WorkerReturnError::Stale(_))) && inherited_lease_file(&key).is_none()) {

@@ -22,8 +22,8 @@ const REUSED_ID_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of [`Client::return_worker_by_job`].
 ///
-/// By default the job is reported as successful, unless it has a nonzero exit code. The call waits up to five minutes for
-/// the worker to be cleaned.
+/// By default the job is reported as successful, unless it has a nonzero exit code. The call waits up to five minutes
+/// for the worker to be cleaned.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct ReturnOptions {

@@ -3,8 +3,8 @@
 //! The agent keeps such a job's lease alive while one of its commands runs, and returns the worker when the job ends.
 //! It can also stop the job, so even a lease-only worker needs no handover afterward.
 //!
-//! A return would kill the job, and may come from the job itself. While a command runs, it is therefore *deferred* until
-//! that command has exited. Its ID is the lease's epoch until then.
+//! A return would kill the job, and may come from the job itself. While a command runs, it is therefore *deferred*
+//! until that command has exited. Its ID is the lease's epoch until then.
 //!
 //! # Invariants
 //!
@@ -15,9 +15,10 @@ use crate::event::Note;
 use crate::id::{JobId, SecretHash, Token, WorkerId};
 use crate::limits;
 use crate::model::lease::{DeferredReturn, JobOutcome};
-use crate::model::worker::{Cause, WorkerState};
+use crate::model::worker::{Cause, Worker, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
+use crate::time::LogTime;
 
 use super::entry::Entry;
 use super::leases::LeaseEndDetails;
@@ -37,16 +38,21 @@ impl Entry<'_> {
         }
 
         let mut job = worker.extensions().entered.clone().unwrap_or_default();
-        let deferred = job.deferred.clone();
         let (exit_code, is_over) = match progress {
-            JobProgress::Commands { started, ended } => {
+            JobProgress::Commands { started, ended, failed: (failed, code) } => {
+                // A return must not hide the failure of a command that it has waited for.
+                if let Some(deferred) = job.deferred.as_mut().filter(|_| failed > job.failed) {
+                    deferred.exit_code = Some(code);
+                }
                 (job.started, job.ended) = (job.started.max(started), job.ended.max(ended));
-                (None, deferred.is_some() && !job.is_running())
+                job.failed = job.failed.max(failed);
+                (None, job.deferred.is_some() && !job.is_running())
             }
             JobProgress::Exited(code) => (Some(code), true),
             JobProgress::Lost => (None, true),
         };
 
+        let deferred = job.deferred.clone();
         let is_running = job.is_running();
         self.state.change_worker(id, |worker| {
             worker.edit_extensions(|fields| fields.entered = Some(job));
@@ -61,7 +67,8 @@ impl Entry<'_> {
             return Ok(self.state_change_outcome(id));
         }
 
-        let exit_code = deferred.as_ref().and_then(|it| it.exit_code).or(exit_code);
+        let reported = deferred.as_ref().and_then(|it| it.exit_code);
+        let exit_code = exit_code.filter(|code| *code != 0).or(reported).or(exit_code);
         let has_failed = progress == JobProgress::Lost
             || exit_code.is_some_and(|code| code != 0)
             || deferred.is_some_and(|it| it.outcome == JobOutcome::Failure);
@@ -70,6 +77,14 @@ impl Entry<'_> {
         let details = LeaseEndDetails { outcome, exit_code, ..LeaseEndDetails::by_holder() };
         let return_id = self.end_lease(id, Cause::Returned, details);
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
+    }
+
+    /// Returns the earliest time at which a drain or a preemption may end a worker's lease. The agent's extensions of
+    /// an entered lease are no promise to its holder, whose own renewals last for the lease's time to live.
+    pub(super) fn promised_expiry(&self, worker: &Worker) -> Option<LogTime> {
+        let lease = worker.lease()?;
+        let is_entered = worker.extensions().entered.is_some();
+        Some(if is_entered { lease.deadline.min(self.now() + lease.ttl) } else { lease.deadline })
     }
 
     /// Claims and extends a lease like a renewal, but leaves the time to live that its holder has chosen.

@@ -97,8 +97,8 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCrite
     ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
 }
 
-/// Returns a failing evaluation if the pool waits for outside processes, and the agent has found some or has not looked.
-/// A user-written agent does not know the pool's directories, so it is exempt.
+/// Returns a failing evaluation if the pool waits for outside processes, and the agent has found some or has not
+/// looked. A user-written agent does not know the pool's directories, so it is exempt.
 fn outside_processes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
     let is_wait = criteria.feature_level >= limits::PROCESS_WAIT_LEVEL;
     let has_folders = !criteria.spec.plan.folders.is_empty();

@@ -142,7 +142,7 @@ impl Entry<'_> {
     /// unless `within` is zero.
     fn announce_drain(&mut self, id: &WorkerId, within: Millis, then: TargetState, audit: &AuditInfo) -> LogTime {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let granted = worker.lease().filter(|_| within > Millis(0)).map_or(LogTime(0), |lease| lease.deadline);
+        let granted = self.promised_expiry(worker).filter(|_| within > Millis(0)).unwrap_or(LogTime(0));
         let deadline = granted.max(self.now() + within);
 
         let actor = audit.actor.clone();

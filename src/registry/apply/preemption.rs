@@ -43,10 +43,9 @@ impl Entry<'_> {
 
     fn preempt_job(&mut self, id: &WorkerId, waiter: WaiterId) {
         let worker = self.state.workers.get(id).expect("the index lists only workers that exist");
-        let Some(lease) = worker.lease().filter(|_| worker.drain.is_none()) else { return };
+        let Some(deadline) = self.promised_expiry(worker).filter(|_| worker.drain.is_none()) else { return };
         let job = &self.state.waiters.get(&waiter).expect("the index lists only waiters that exist").job;
         let audit = AuditInfo { actor: MAKE_WAY_ACTOR.into(), reason: format!("for {job}").into(), at: self.now() };
-        let deadline = lease.deadline;
         let actor = audit.actor.clone();
         let because = audit.reason.clone();
         self.emit_worker_note(id, Note::Draining { deadline, then: TargetState::Ready, actor, because });

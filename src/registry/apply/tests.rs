@@ -281,7 +281,8 @@ impl Group {
             .expect("the settings of the open run are kept");
         let plan = spec.plan.for_attempt(cleaning.attempt, cleaning.cause);
         let plan = if cleaning.stop_only.is_some() { plan.stop_only() } else { plan };
-        receipt(&plan.steps.iter().map(|step| step.name.clone()).collect::<Vec<_>>(), cleaning.generation)
+        let search = (!plan.folders.is_empty()).then(|| crate::model::plan::OUTSIDE_PROCESSES_STEP.into());
+        receipt(&plan.steps.iter().map(|step| step.name.clone()).chain(search).collect::<Vec<_>>(), cleaning.generation)
     }
 
     /// Builds a receipt like [`Self::receipt`], in which the step `files` has failed. Unlike a threshold that the host

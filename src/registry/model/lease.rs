@@ -58,6 +58,7 @@ pub struct Lease {
 pub(crate) struct EnteredJob {
     pub(crate) started: u32,
     pub(crate) ended: u32,
+    pub(crate) failed: u32,
     pub(crate) deferred: Option<DeferredReturn>,
 }
 

@@ -474,8 +474,7 @@ impl Caller {
             }
             Command::ReportEnteredJob { worker, .. } => match state.worker(worker) {
                 Some(row) => self.authorize_agent(state, now, &row.agent),
-                // The worker is unknown, so the registry will refuse the command.
-                None => self.authorize(state, now, Rule::Agent, About::None),
+                None => self.authorize(state, now, Rule::Cluster(Role::Admin), About::None),
             },
             Command::CompleteCleaning { session, .. } => match state.session(*session) {
                 Some(agent) => self.authorize_agent(state, now, agent),

@@ -151,8 +151,8 @@ fn cancel_acquire_response(outcome: Outcome) -> Result<v1::CancelAcquireResponse
 
 /// Validates a `ReturnWorker` request and converts it to a proposal.
 ///
-/// The outcome is adjusted after the request's deduplication mark has been computed, as in release 0.6.0, so that a retry
-/// is recognized during an upgrade.
+/// The outcome is adjusted after the request's deduplication mark has been computed, as in release 0.6.0, so that a
+/// retry is recognized during an upgrade.
 fn return_worker_proposal(replica: &Replica, request: &v1::ReturnWorkerRequest) -> Result<Proposal, Failure> {
     let mut proposal =
         build_registry_request("ReturnWorker", request.request.as_ref(), return_worker_from_proto(request))?;

@@ -177,12 +177,14 @@ pub fn entered_job_from_proto(
     let mut found = Violations::default();
     let worker = found.take("worker", name::worker(&request.worker));
     let epoch = epoch_from_proto(&mut found, "epoch", request.epoch);
-    let exit_code = request.exit_code.map(u8::try_from).transpose().map_err(|_| "must be at most 255".to_owned());
+    let mut status =
+        |field, code: u32| found.take(field, u8::try_from(code).map_err(|_| "must be at most 255".to_owned()));
 
-    let progress = match found.take("exit_code", exit_code).flatten() {
+    let failed = (request.failed, status("failed_exit_code", request.failed_exit_code).unwrap_or_default());
+    let progress = match request.exit_code.and_then(|code| status("exit_code", code)) {
         Some(code) => JobProgress::Exited(code),
         None if request.lost => JobProgress::Lost,
-        None => JobProgress::Commands { started: request.started, ended: request.ended },
+        None => JobProgress::Commands { started: request.started, ended: request.ended, failed },
     };
     found.finish(worker.map(|worker| (worker, epoch, progress)))
 }

@@ -50,7 +50,7 @@ fn api_reports_accurate_worker_and_pool_details() {
             ..Default::default()
         };
         let mut fake_agent = FakeAgent::join_with(&client, "puppet-shown", vec![own]).await?;
-        fake_agent.steps = &["stop", "temp"];
+        fake_agent.steps = &["stop", "outside-processes", "temp"];
         check_session_responses(&fake_agent).await?;
         check_first_cleaning_run(cluster, &fake_agent).await?;
         fake_agent.clean(WORKER).await?;

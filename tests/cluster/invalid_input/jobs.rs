@@ -96,6 +96,19 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
             .refused("JOB_NOT_FOUND", &[("job_id", "another".into()), ("epoch", held.epoch.into())])
             .refused("JOB_NOT_FOUND", &[("epoch", (held.epoch + 1).into())])
             .invalid_duration("ttl"),
+        method("remuda.v1.JobService/EnterJob", json!({"worker": held.worker.as_str(), "job_id": held.job.as_str()}))
+            .bad("worker", invalid_worker_names())
+            .bad("job_id", ["".into(), long_string(129), "a\nb".into()])
+            .bad("secret", [bytes(&[1; 257])])
+            .refused("JOB_NOT_FOUND", &[("job_id", "another".into())])
+            .refused("STALE_LEASE", &[("secret", bytes(b"guessed"))]),
+        job_method("ReportEnteredJob")
+            .bad("exit_code", [256.into()])
+            .bad("failed_exit_code", [256.into()])
+            .refused("LEASE_ENDED", &[("epoch", (held.epoch + 1).into()), ("lost", true.into())])
+            .any("started", "a count")
+            .any("ended", "a count")
+            .any("failed", "a count"),
         job_method("VisitJob").refused("ACCOUNTS_NOT_REQUIRED", &[("enter", true.into())]).actor(),
         method("remuda.v1.JobService/CheckVisit", proof.clone())
             .bad("worker", invalid_worker_names())

@@ -54,8 +54,8 @@ pub(super) fn create_directories(
     Ok(Containment { view, caller, memory: worker.memory_limit(), cpus: worker.cpu_limit(), ..Containment::default() })
 }
 
-/// Returns the encoded environment of an entered command, and the directory in which it starts. That is the first of the
-/// pool's extra `directories`, or the lease's own if there is none.
+/// Returns the encoded environment of an entered command, and the directory in which it starts. That is the first of
+/// the pool's extra `directories`, or the lease's own if there is none.
 pub(super) fn environment_and_directory(
     lease: &LeasePaths,
     job: &JobSpec,

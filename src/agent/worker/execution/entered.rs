@@ -5,8 +5,8 @@
 //!   ticket ──> identify the caller ──> entered.json ──> tell the cluster ──> supervisor ──> tell the cluster
 //! ```
 //!
-//! Each command is an execution with a marker file. Every report is derived from the files of all of them, so a restarted
-//! agent simply continues.
+//! Each command is an execution with a marker file. Every report is derived from the files of all of them, so a
+//! restarted agent simply continues.
 //!
 //! # Invariants
 //!
@@ -307,7 +307,13 @@ fn describe_job(lease: &LeasePaths, boot_id: &str) -> ReportEnteredJobRequest {
         report.lost |= marker.boot_id != boot_id;
         match supervisor::execution_state(&command) {
             Ok(ExecutionState::Ended(exit)) if !marker.keep => report.exit_code = Some(exit.shell_status()),
-            Ok(ExecutionState::Ended(_)) => report.ended += 1,
+            Ok(ExecutionState::Ended(exit)) => {
+                report.ended += 1;
+                if exit.shell_status() != 0 {
+                    report.failed += 1;
+                    report.failed_exit_code = exit.shell_status();
+                }
+            }
             Ok(ExecutionState::Lost { .. }) => report.lost = true,
             Ok(ExecutionState::None) => report.ended += u32::from(is_abandoned(&command)),
             // Reporting a job as lost would end it, although it may still be running.

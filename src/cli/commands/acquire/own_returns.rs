@@ -1,8 +1,10 @@
-//! Lets `remuda return` tell an enclosing `remuda acquire -- CMD` that CMD has returned a worker itself.
+//! Lets `remuda return` and `remuda enter` tell an enclosing `remuda acquire -- CMD` that CMD has returned a worker
+//! itself.
 //!
 //! CMD inherits the path of a file that gets one line for each such lease. The file is among the user's stored leases,
 //! because CMD may delete its temporary files at any time.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::Path;
@@ -37,18 +39,19 @@ impl OwnReturns {
         let mut file = self.0.as_file();
         let mut text = String::new();
         let read = file.rewind().and_then(|()| file.read_to_string(&mut text));
-        read.is_ok() && text.split_inclusive('\n').any(|line| line == line_for(key))
+        read.is_ok() && text.split_inclusive('\n').any(|line| line == line_for(&key.worker, key.epoch))
     }
 }
 
 /// Tells an enclosing `remuda acquire -- CMD`, if there is one, that this process has returned a lease.
-pub(crate) fn report_own_return(key: &LeaseKey) {
+pub(crate) fn report_own_return(worker: &impl Display, epoch: impl Display) {
     if let Some(path) = std::env::var_os(FILE_VARIABLE) {
         // After a failure, `remuda acquire` still notices that the lease file has been removed.
-        let _ = File::options().append(true).open(path).and_then(|mut file| file.write_all(line_for(key).as_bytes()));
+        let line = line_for(worker, epoch);
+        let _ = File::options().append(true).open(path).and_then(|mut file| file.write_all(line.as_bytes()));
     }
 }
 
-fn line_for(key: &LeaseKey) -> String {
-    format!("{} {}\n", key.worker, key.epoch)
+fn line_for(worker: &impl Display, epoch: impl Display) -> String {
+    format!("{worker} {epoch}\n")
 }

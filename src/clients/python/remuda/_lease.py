@@ -186,6 +186,7 @@ class Lease:
         self, outcome: str, exit_code: int | None, *, not_started: bool = False, agent_unreachable: bool = False
     ) -> str:
         """Return the worker. The result is the name of the return, by which its cleaning can be followed."""
+        enclosing_job = (os.environ.get("REMUDA_WORKER"), os.environ.get("REMUDA_EPOCH"))
         request = lease_pb2.ReturnWorkerRequest(
             worker=self.worker,
             job_id=self.job,
@@ -195,7 +196,7 @@ class Lease:
             exit_code=exit_code,
             not_started=not_started,
             agent_unreachable=agent_unreachable,
-            after_exit=(os.environ.get("REMUDA_WORKER"), os.environ.get("REMUDA_EPOCH")) == (self.worker, str(self.epoch)),
+            after_exit=enclosing_job == (self.worker, str(self.epoch)),
         )
         try:
             response = await self._send_return(request)

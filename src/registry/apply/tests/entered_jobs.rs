@@ -6,8 +6,8 @@ use crate::model::agent::COMMANDS_CAPABILITY;
 use crate::model::job::LiveJob;
 use crate::model::worker::{StopOnly, TargetState};
 
-const RUNNING: JobProgress = JobProgress::Commands { started: 1, ended: 0 };
-const KEPT: JobProgress = JobProgress::Commands { started: 1, ended: 1 };
+const RUNNING: JobProgress = JobProgress::Commands { started: 1, ended: 0, failed: (0, 0) };
+const KEPT: JobProgress = JobProgress::Commands { started: 1, ended: 1, failed: (0, 0) };
 
 /// Returns a cluster whose worker `w0` runs an entered command, and the epoch of that lease.
 fn with_entered_job() -> (Group, Token) {
@@ -38,7 +38,8 @@ fn stop(group: &mut Group, epoch: Token) {
 
 /// Returns the outcome with which the lease has ended, after checking that the cleaning can start at once.
 fn outcome(group: &Group) -> Option<JobOutcome> {
-    let cleaning = group.row("w0").cleaning().expect("the lease has ended");
+    let row = group.row("w0");
+    let cleaning = row.cleaning().unwrap_or_else(|| panic!("the lease has not ended: {row:?}"));
     assert!(cleaning.not_before.0 <= group.now, "the cleaning waits for a handover");
     cleaning.outcome
 }
@@ -82,6 +83,39 @@ fn a_return_waits_for_the_running_command() {
 }
 
 #[test]
+fn only_the_failure_of_a_command_that_a_return_has_waited_for_counts() {
+    let second = |ended, failed| JobProgress::Commands { started: 2, ended, failed: (failed, 9) };
+    for (end, expected) in [
+        (second(2, 1), JobOutcome::Success),
+        (second(2, 2), JobOutcome::Failure),
+        (JobProgress::Exited(6), JobOutcome::Failure),
+    ] {
+        let (mut group, epoch) = with_entered_job();
+        report(&mut group, epoch, second(1, 1)).unwrap();
+        let (outcome_of_return, exit_code) = (JobOutcome::Success, Some(0));
+        group.ok(Command::ReturnJob(Box::new(ReturnJob {
+            worker: worker("w0"),
+            epoch,
+            outcome: outcome_of_return,
+            exit_code,
+            work_stopped: true,
+            actor: "".into(),
+        })));
+
+        report(&mut group, epoch, end).unwrap();
+        assert_eq!(outcome(&group), Some(expected), "{end:?}");
+    }
+}
+
+#[test]
+fn a_drain_waits_no_longer_than_for_any_other_job() {
+    let (mut group, epoch) = with_entered_job();
+    group.operate("w0", Operation::Drain { within: Millis(1), then: TargetState::Ready });
+    report(&mut group, epoch, RUNNING).unwrap();
+    assert_eq!(group.row("w0").lease_ends_at(), Some(LogTime(group.now) + PoolSpec::default().lease.ttl));
+}
+
+#[test]
 fn a_delayed_report_does_not_revive_a_command() {
     let (mut group, epoch) = with_entered_job();
     report(&mut group, epoch, KEPT).unwrap();
@@ -94,9 +128,11 @@ fn a_delayed_report_does_not_revive_a_command() {
 fn a_stop_a_drain_and_the_holder_end_the_job_at_once_and_keep_its_declaration() {
     let drain = |group: &mut Group, _| {
         group.operate("w0", Operation::Drain { within: Millis(0), then: TargetState::Ready });
-        group.settle();
+        group.wait(Millis::mins(1));
     };
-    let give_back = |group: &mut Group, epoch| drop(group.return_worker(&worker("w0"), epoch, JobOutcome::Success));
+    let give_back = |group: &mut Group, epoch| {
+        group.return_worker(&worker("w0"), epoch, JobOutcome::Success).unwrap();
+    };
 
     for end in [stop as fn(&mut Group, Token), drain, give_back] {
         let (mut group, epoch) = with_entered_job();

@@ -31,6 +31,7 @@ fn run_job(group: &mut Group) {
 /// Reports a receipt with this number of processes, or one from an agent that does not look for them.
 fn report(group: &mut Group, processes: Option<u64>) -> Verdict {
     let mut receipt = group.receipt("w0");
+    receipt.steps.retain(|step| &*step.name != OUTSIDE_PROCESSES_STEP);
     let evidence = Evidence::new("sleep(7)");
     let step = |left| StepReceipt { name: OUTSIDE_PROCESSES_STEP.into(), left, evidence, ..receipt.steps[0].clone() };
     let step = processes.map(step);

@@ -100,7 +100,7 @@ impl State {
             }
             Record::Granted { worker, epoch } => {
                 let lease = self.workers.get(worker).and_then(|worker| worker.lease());
-                lease.is_some_and(|lease| lease.epoch == *epoch && lease.renewed_at.is_none())
+                lease.is_some_and(|lease| lease.epoch == *epoch && (lease.renewed_at.is_none() || id.is_of_job()))
             }
             _ => false,
         };

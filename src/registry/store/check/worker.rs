@@ -153,8 +153,11 @@ impl State {
     fn check_lease(&self, worker: &Worker, lease: &Lease) -> CheckResult {
         ensure(lease.epoch == worker.token, || "its epoch is not its newest token".into())?;
         let bounded = lease.deadline <= lease.ends_by && lease.ends_by < LogTime::MAX;
-        // A drain may end before the granted deadline only if it was meant to end the lease immediately.
-        let early = |drain: &Drain| drain.deadline < lease.deadline && drain.deadline != drain.audit.at;
+        // A drain may end before the granted deadline only if it was meant to end the lease immediately, or if the
+        // agent has extended that deadline for an entered job.
+        let early = |drain: &Drain| {
+            drain.deadline < lease.deadline && drain.deadline != drain.audit.at && worker.extensions().entered.is_none()
+        };
         let drained = !worker.drain.as_deref().is_some_and(early);
         ensure(bounded && drained, || format!("its lease breaks its bounds: {lease}"))?;
         ensure(lease.claimed || lease.renewed_at.is_none(), || "its lease was renewed and not claimed".into())?;

@@ -42,8 +42,8 @@ pub(super) struct AcquireCall {
     /// A copy of the proposal, marked as a retry. It is set if the call may wait, because the final outcome may have to
     /// be fetched by proposing again.
     retry: Option<Box<Proposal>>,
-    /// The ID that stands for the call's job, if the client sent neither a request ID nor a secret.
-    job_request: Option<RequestId>,
+    /// Whether the call is identified by its job, because the client sent neither a request ID nor a secret.
+    is_by_job: bool,
     /// This call's share of the account's quota of waiting acquires on this replica.
     _share: Option<Share>,
 }
@@ -121,14 +121,14 @@ impl AcquireCall {
             replica.require_feature_level(ENTERED_JOBS_LEVEL)?;
             proposal.mark = proposal.mark.or_else(|| Some(mark_for_job(request)));
         }
-        let job_request = proposal.mark.as_ref().filter(|mark| mark.id.is_of_job()).map(|mark| mark.id.clone());
+        let is_by_job = proposal.mark.as_ref().is_some_and(|mark| mark.id.is_of_job());
 
         check_disk_space(replica, &proposal)?;
         let retry = may_wait.then(|| Box::new(marked_as_retry(&proposal)));
         let share = if may_wait { replica.access.take_wait(request.encoded_len())? } else { None };
         Ok((
             proposal,
-            Self { pool, wanted, labels, holder, started_at, waited: false, retry, job_request, _share: share },
+            Self { pool, wanted, labels, holder, started_at, waited: false, retry, is_by_job, _share: share },
         ))
     }
 
@@ -139,7 +139,7 @@ impl AcquireCall {
 
     /// Returns `true` if [`Self::wait`] has something to do before `result` can be sent to the client.
     pub(super) fn is_unfinished(&self, result: &Result<WriteResult, Failure>) -> bool {
-        self.job_request.is_some() || matches!(result, Ok(WriteResult { outcome: Outcome::Queued { .. }, .. }))
+        self.is_by_job || matches!(result, Ok(WriteResult { outcome: Outcome::Queued { .. }, .. }))
     }
 
     /// Waits until a queued acquire is granted or fails. An acquire by job also renews its lease, because the lease may
@@ -156,7 +156,7 @@ impl AcquireCall {
         let mut done = self.wait_in_queue(replica, result, deadline).await?;
         let Outcome::Granted(grant) = &mut done.outcome else { return Ok(done) };
         let is_new = grant.revision == done.revision && !grant.unclaimed;
-        if self.job_request.is_none() || is_new {
+        if !self.is_by_job || is_new {
             return Ok(done);
         }
 

@@ -82,7 +82,7 @@ fn pool_settings_round_trip() {
     for given in [spec(), v1::PoolSpec::default()] {
         let made = create(given).unwrap();
         let shown = pool::pool_spec_to_proto(&made);
-        assert_eq!(create(shown).unwrap(), made);
+        assert_eq!(create(shown).unwrap(), as_exported(&made));
     }
 }
 
@@ -261,6 +261,13 @@ fn hook(program: &str) -> Option<v1::CleaningHook> {
 }
 
 /// Creates pool settings with these cleaning settings and defaults for everything else.
+/// Returns `spec` with the default of `cleaning.wait_for_processes` filled in, as in the settings that a pool exports.
+pub(super) fn as_exported(spec: &PoolSpec) -> PoolSpec {
+    let mut spec = spec.clone();
+    spec.set_wait_for_processes(spec.wait_for_processes_setting().or(Some(true)));
+    spec
+}
+
 fn create_with_cleaning(cleaning: v1::CleaningSettings) -> Result<PoolSpec, Violations> {
     create(v1::PoolSpec { cleaning: Some(cleaning), ..Default::default() })
 }
@@ -288,7 +295,7 @@ fn hooks_and_reset_are_inserted_into_the_default_plan() {
     let only = v1::CleaningHooks { post_clean: hook("warm"), ..Default::default() };
     let made = create_with_cleaning(v1::CleaningSettings { hooks: Some(only), reset, ..Default::default() }).unwrap();
     assert_eq!(step_names(&made), ["stop", "strays", "mounts", "reset", "ipc", "sockets", "baseline", "post-clean"]);
-    assert_eq!(create(pool::pool_spec_to_proto(&made)).unwrap(), made);
+    assert_eq!(create(pool::pool_spec_to_proto(&made)).unwrap(), as_exported(&made));
 
     let slow = v1::CleaningHook { timeout: seconds(30), ..hook("prune").unwrap() };
     let hooks = v1::CleaningHooks { clean: Some(slow), ..hooks };

@@ -61,7 +61,10 @@ fn upgrade_keeps_timeouts_that_this_release_has_derived() {
 #[test]
 fn level_6_reads_the_former_default_period_as_unset() {
     let exported = pool::pool_spec_to_proto(&stored_by_earlier_release(5, 1));
-    assert_eq!(create_at_level_6(&exported).unwrap(), create_at_level_6(&settings(None, None)).unwrap());
+    assert_eq!(
+        create_at_level_6(&exported).unwrap(),
+        super::pools::as_exported(&create_at_level_6(&settings(None, None)).unwrap())
+    );
 }
 
 #[test]
@@ -73,7 +76,7 @@ fn stored_contradiction_does_not_block_other_changes() {
 
     for (stored, field) in [(short_run, "lease.stop_grace"), (short_check, "health.check_timeout")] {
         let stored = stored.with_upgraded_timeouts();
-        assert_eq!(create_at_level_6(&pool::pool_spec_to_proto(&stored)).unwrap(), stored);
+        assert_eq!(create_at_level_6(&pool::pool_spec_to_proto(&stored)).unwrap(), super::pools::as_exported(&stored));
         assert!(stored.warnings()[0].starts_with(field));
 
         // Saving the pool derives the timeouts of its steps again, but keeps the values that contradict each other.

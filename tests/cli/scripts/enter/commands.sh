@@ -73,6 +73,16 @@ remuda enter -- sh -c 'remuda return --exit-code 4 >/dev/null; sleep 1; echo ali
 #> alive
 #> STATE_FAILED 4
 
+## a return does not hide the failure of the command that it has waited for
+lease trap; remuda enter w-1 --job trap --keep -- sh -c 'remuda return w-1 --job trap --exit-code 0 >/dev/null 2>&1; exit 9'
+#> [exit 9]
+result trap
+#> STATE_FAILED 9
+
+## the end of an entered job is no lost lease for an enclosing `remuda acquire`
+remuda acquire --wait 30s --ttl 3s -- sh -c 'remuda enter -- true; sleep 3; echo after' 2>&1 | grep -E 'after|lost'
+#> after
+
 ## a return from outside waits for the command, and says how to end it
 lease outside; remuda enter w-1 --job outside -- sh -c 'touch started; until [ -e go ]; do sleep 0.05; done' &
 when 'test -e work/w-1/started'; remuda return w-1 --job outside > output 2> notes &

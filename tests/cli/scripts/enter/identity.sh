@@ -54,3 +54,11 @@ as_user remuda enter own --job own -- sh -c 'id -u; cat /dev/shm/$0; grep ^CapEf
 #> shared
 #> CapEff:0000000000000000
 when 'remuda worker get own | grep Available'
+quiet remuda acquire --pool default/own --job blind --ttl 60s --lease-file blind.lease
+remuda return --lease-file blind.lease > /dev/null; remuda returns get own | grep '^outside'
+#> outside-processes {} partly observed {} not covered: processes that the agent may not inspect, such as {}
+
+## between jobs, a directory that the agent has created belongs to the owner of its parent
+start; chown 4321 work; lease inputs; remuda enter w-1 --job inputs -- true; when_workers available 1
+as_user touch work/w-1/input
+#> [exit 0]

@@ -7,7 +7,7 @@ shows() { for text; do grep -qF "$text" response || echo "no $text in $(< respon
 ## invalid fields
 ln -s "$REPOSITORY/proto" .
 for options in '' '-import-path proto -proto remuda/v1/lease.proto -proto google/rpc/error_details.proto'; do
-  call $options -d '{"pool":"ci","jobId":"g"}' $REMUDA_ENDPOINTS remuda.v1.LeaseService/AcquireWorker
+  call $options -d '{"pool":"ci","jobId":"g","secretSha256":"AA=="}' $REMUDA_ENDPOINTS remuda.v1.LeaseService/AcquireWorker
   shows 'Message: invalid fields: pool: "ci" is not ' '; secret_sha256: must ' '"reason": "INVALID_FIELD"' \
     '"fieldViolations"' 'remuda-reason: INVALID_FIELD' 'remuda-outcome: absent'
 done

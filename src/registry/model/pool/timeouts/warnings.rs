@@ -17,9 +17,6 @@ impl PoolSpec {
         let mut warnings = Vec::new();
         warnings.extend(self.grace_warning());
         warnings.extend(self.folders_warning());
-        if self.wait_for_processes_setting() == Some(true) && self.plan.folders.is_empty() {
-            warnings.push("cleaning.wait_for_processes: has no effect, because cleaning.folders is empty".to_owned());
-        }
         self.warn_about_late_steps(&mut warnings);
         self.warn_about_probes(&mut warnings);
         warnings

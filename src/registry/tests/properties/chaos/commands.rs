@@ -230,6 +230,7 @@ impl Chaos {
             && self.rng.chance(80)
             && let Some(step) = receipt.steps.first().cloned()
         {
+            receipt.steps.retain(|step| &*step.name != OUTSIDE_PROCESSES_STEP);
             receipt.steps.push(StepReceipt { name: OUTSIDE_PROCESSES_STEP.into(), left: 1, ..step });
         }
         if self.rng.chance(20) {
@@ -440,7 +441,11 @@ impl Chaos {
                 let (job, secret) = (lease.job.clone(), lease.secret);
                 return Some(Command::ReturnAfterExit { worker, epoch, job, secret, outcome, exit_code: None });
             }
-            _ => JobProgress::Commands { started: 1, ended: self.rng.chance(200).into() },
+            _ => JobProgress::Commands {
+                started: 1,
+                ended: self.rng.chance(200).into(),
+                failed: (self.rng.chance(200).into(), 1),
+            },
         };
         Some(Command::ReportEnteredJob { worker, epoch, progress })
     }
