@@ -72,7 +72,9 @@ func step(endpoint, job string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	enter := fmt.Sprintf("remuda enter --cluster ci %s --job %s -- sh %s", acquired.Lease.Worker, quote(job), quote(script))
+	// The output goes to a file on the host, so that the job survives the loss of the connection.
+	command := `sh -c 'sh "$0" >~/"$REMUDA_JOB.log" 2>&1' ` + quote(script)
+	enter := fmt.Sprintf("remuda enter --cluster ci %s --job %s -- %s", acquired.Lease.Worker, quote(job), command)
 	ssh := exec.Command("ssh", "-n", acquired.Lease.WorkerLabels["host"], enter)
 	ssh.Stdout, ssh.Stderr = os.Stdout, os.Stderr
 	return "", ssh.Run()

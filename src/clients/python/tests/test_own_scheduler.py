@@ -11,6 +11,7 @@ import pytest
 from guide import GRPCURL, ROOT, GuideCluster, require
 
 from remuda.v1.lease_pb2 import AcquireWorkerRequest, AcquireWorkerResponse
+from remuda.v1.pool_pb2 import GetPoolStatsRequest, GetPoolStatsResponse
 from remuda.v1.worker_pb2 import Worker
 from remuda_testbed import until
 
@@ -36,7 +37,7 @@ echo "$REMUDA_JOB" >>"$top/records/started"
 [ -z "$(ls -A)" ] || report "found files"
 [ ! -e /tmp/left ] && [ ! -e /dev/shm/left ] || report "found temporary files"
 ! busybox nc 127.0.0.1 $port </dev/null 2>/dev/null || report "found a server"
-ssh-add -l >/dev/null || report "has no SSH agent"
+ssh-add -l >/dev/null || echo "$REMUDA_JOB" >>"$top/records/without-agent"
 
 echo "$REMUDA_JOB" | tee artifact /tmp/left >/dev/shm/left
 ln "$top/records/library" library && exec 7<library
@@ -44,6 +45,7 @@ setsid sh -c 'cd /; while sleep 0.05; do echo "$REMUDA_JOB" >"$0"; done' "$PWD/a
 setsid busybox nc -ll -p $port -e true </dev/null >/dev/null 2>&1 &
 
 sleep 0.2
+echo "$REMUDA_JOB is done"
 [ "$(sort -u artifact /tmp/left /dev/shm/left)" = "$REMUDA_JOB" ] || report "saw the files of another job"
 """
 
@@ -107,7 +109,7 @@ def start_sshd(lab):
 def schedulers_survive_faults(lab):
     records = lab.directory / "records"
     records.mkdir()
-    for name in ("started", "violations", "library"):
+    for name in ("started", "violations", "without-agent", "library"):
         (records / name).touch()
         os.chown(records / name, USER_ID, USER_ID)
     lab.file("job.sh", MESSY_JOB)
@@ -120,11 +122,11 @@ def schedulers_survive_faults(lab):
         return (records / "started").read_text().split()
 
     def start(language):
-        lab.guide.shell(f"{SCHEDULERS[language]} {' '.join(jobs[language])} >>{language}.out & {language}=$!")
+        lab.guide.shell(f"setsid {SCHEDULERS[language]} {' '.join(jobs[language])} >>{language}.out & {language}=$!")
 
     def restart_schedulers():
         for language in SCHEDULERS:
-            lab.guide.shell(f"kill -KILL ${language} || true; wait ${language} || true")
+            lab.guide.shell(f"kill -KILL -- -${language} || true; wait ${language} || true")
             start(language)
 
     def kill_agent():
@@ -148,13 +150,19 @@ def schedulers_survive_faults(lab):
     assert len(started()) == JOBS
     assert not (records / "violations").read_text()
     assert shell.poll() is None
+    # Each of the three restarts ends the SSH connections of up to four jobs.
+    assert len((records / "without-agent").read_text().split()) <= 12
 
     # A lease that a scheduler did not need expires by itself.
     until(lambda: {worker.state for worker in lab.admin.workers()} == {Worker.STATE_AVAILABLE}, 90)
-    assert subprocess.run(["pgrep", "--uid", str(USER_ID), "--ns", str(os.getpid()), "--nslist", "net"], check=False).returncode == 1
-    print(lab.run("pool", "stats", "default", "-o", "json"))
-    print(lab.run("pool", "stats", "default"))
-    assert False
+    leftovers = ["pgrep", "--uid", str(USER_ID), "--ns", str(os.getpid()), "--nslist", "net"]
+    until(lambda: subprocess.run(leftovers, check=False).returncode == 1, what="the last SSH session to end")
+
+    # The demo measures the story's fourth metric, the latency, because a time limit would fail here on a busy machine.
+    stats = lab.admin.call(GetPoolStatsRequest(name="pools/default"), GetPoolStatsResponse).stats
+    assert stats.return_success_permille == 1000
+    assert stats.health_pass_permille > 950
+    assert stats.reuse_permille > 800
 
 
 def a_job_reports_its_completion_over_grpc(lab):
@@ -165,7 +173,8 @@ def a_job_reports_its_completion_over_grpc(lab):
         "${REMUDA_ENDPOINTS%%,*} remuda.v1.LeaseService/ReturnWorkerToPool | jq -r .waiting.reason; sleep 1; echo alive",
     )
     worker = acquire(lab.scheduler, "reporter").worker
-    assert lab.guide.shell(f"remuda enter {worker} --job reporter --keep -- sh $PWD/report.sh") == "JOB_RUNNING\nalive\n"
+    output = lab.guide.shell(f"remuda enter {worker} --job reporter --keep -- sh $PWD/report.sh")
+    assert output == "JOB_RUNNING\nalive\n"
     lab.wait_for(worker, Worker.STATE_AVAILABLE)
 
 
