@@ -228,10 +228,15 @@ fn clone_mount_tree(directory: &Path) -> io::Result<OwnedFd> {
 fn clone_read_only(directory: &Path) -> io::Result<OwnedFd> {
     let real = fs::canonicalize(directory).map_err(|error| path_error("open", directory, error))?;
     let tree = clone_mount_tree(&real)?;
+    make_read_only(&tree, directory).map(|()| tree)
+}
+
+/// Makes a detached clone of `path` read-only.
+fn make_read_only(tree: &OwnedFd, path: &Path) -> io::Result<()> {
     match syscalls::mount_setattr(tree.as_fd(), MountAttrFlags::MOUNT_ATTR_RDONLY, None) {
         // Before Linux 5.12, only the permissions of the files protect them.
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOSYS) => Ok(tree),
-        result => result.map(|()| tree).map_err(|error| path_error("make read-only", directory, error)),
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOSYS) => Ok(()),
+        result => result.map_err(|error| path_error("make read-only", path, error)),
     }
 }
 

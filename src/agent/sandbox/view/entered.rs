@@ -20,11 +20,10 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 
-use super::named_paths::{self, NamedPaths};
 use super::{
     FilesystemView, SHARED_MEMORY_DIRECTORY, UMASK, attach_mount, clone_mount_tree, clone_private_directories,
-    directories_to_hide, disable_device, mount, mount_kernel_file_systems, path_error, resolve_directory,
-    unshare_mounts,
+    directories_to_hide, disable_device, make_read_only, mount, mount_kernel_file_systems, named_paths, path_error,
+    resolve_directory, unshare_mounts,
 };
 use crate::os::process;
 use crate::sandbox::{Caller, ProcessSpec, shared};
@@ -68,8 +67,9 @@ pub(in crate::sandbox) fn enter_callers_view(
     }
 
     let (words, env) = spec.command_and_env();
-    let NamedPaths { files, shared } = caller.impersonate(|| Ok(NamedPaths::open(&words, &env, view, &points)))?;
-    let mut named: Vec<_> = shared.into_iter().map(|(path, it)| Ok((path, clone(&it)?))).collect::<io::Result<_>>()?;
+    let named = caller.impersonate(|| Ok(named_paths::open(&words, &env, view, &points)))?;
+    let mut named: Vec<_> = named.into_iter().map(|(path, it)| Ok((path, clone(&it)?))).collect::<io::Result<_>>()?;
+    named.iter().filter(|(_, tree)| !is_directory(tree)).try_for_each(|(path, tree)| make_read_only(tree, path))?;
 
     private.iter().try_for_each(|(point, tree)| attach_mount(tree, point))?;
     if let Some(memory) = memory.filter(|_| spec.joins.is_none()) {
@@ -78,9 +78,7 @@ pub(in crate::sandbox) fn enter_callers_view(
 
     caller.impersonate(|| {
         named.retain(|(path, tree)| is_directory(tree) || !named_paths::belongs_to_job(path));
-        files.iter().try_for_each(|(path, file)| {
-            named_paths::copy_if_newer(file, path).map_err(|error| path_error("copy of", path, error))
-        })
+        Ok(())
     })?;
 
     for (path, tree) in named.iter().map(|(path, tree)| (path, tree)).chain(shown.iter().map(|(path, it)| (*path, it)))

@@ -1,4 +1,4 @@
-# Tests the host's files in /tmp that an entered command names. Each lease gets its own copies.
+# Tests the host's files in /tmp that an entered command names. They are read-only, and hide none of the job's.
 #: use basics
 #: use enter
 #: requires has_namespaces
@@ -8,16 +8,17 @@ use_directory
 shared=$(mktemp -d -p /tmp); trap 'rm -rf $shared' EXIT; export S=$shared
 step() { remuda enter w-1 --job steps --keep -- "$@"; }
 
-## a script that one step has named is whole in the next, and follows the host's changes
+## a step sees the current version of a script that it names, and fails without naming it
 echo 'echo one' > $shared/step.sh; lease steps
-step sh -n $shared/step.sh; step sh -c 'sh $S/step.sh'
+step sh $shared/step.sh; step sh -c 'sh $S/step.sh 2>/dev/null || echo failed'
 #> one
-echo 'echo two; rm $0' > $shared/step.sh; remuda enter w-1 --job steps -- sh $shared/step.sh; ls $shared
+#> failed
+rm $shared/step.sh; echo 'echo two' > $shared/step.sh; remuda enter w-1 --job steps -- sh $shared/step.sh
 #> two
-#> step.sh
 
 ## the job's own file or socket wins over an older one of the host
-echo stale > $shared/result; lease steps; step sh -c 'mkdir $S; echo fresh > $S/result'; step cat $shared/result
+echo stale > $shared/result; lease steps; step sh -c 'mkdir $S; echo fresh > $S/result'
+chmod 600 $shared/result; echo newer >> $shared/result; step cat $shared/result
 #> fresh
 ssh-agent -Da $shared/agent > /dev/null & when "test -S $shared/agent"
 step sh -c 'ssh-keygen -qN "" -t ed25519 -C own -f key; eval $(ssh-agent -a $S/agent) >/dev/null; ssh-add -q key'
@@ -25,8 +26,19 @@ SSH_AUTH_SOCK=$shared/agent remuda enter w-1 --job steps -- ssh-add -L | cut -d'
 #> own
 kill $!
 
-## a job changes no file or directory of the host, so the next job finds nothing of it
-mkdir $shared/build; echo stale > $shared/result; lease steps
-remuda enter w-1 --job steps -- sh -c "echo mine > $shared/result; mkdir -p $shared/build; touch $shared/build/left"
-lease next; remuda enter w-1 --job next -- sh -c "cat $shared/result; rm -rf $shared/build"; ls $shared/build
-#> stale
+## a write to a file of the host fails, instead of being lost or reaching the next job
+touch $shared/output $shared/other; lease steps
+for change in "echo mine >$shared/output" "touch new; mv new $shared/output" "rm $shared/output"; do
+  step sh -c "$change" 2> /dev/null || echo failed
+done
+OUTPUT=$shared/other remuda enter w-1 --job steps -- sh -c 'echo mine >$OUTPUT' 2>&1 | grep -o 'Read-only file system'; cat $shared/*
+#> failed
+#> failed
+#> failed
+#> Read-only file system
+
+## a directory of the host stays hidden, so the job gets its own
+mkdir $shared/build; lease steps
+remuda enter w-1 --job steps -- sh -c "mkdir -p $shared/build; touch $shared/build/left"
+lease next; remuda enter w-1 --job next -- test ! -e $shared/build/left; ls $shared/build
+#> [exit 0]
