@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! * A named path is opened, and its mount point is created, with the caller's permissions.
+//! * A named path is opened with the caller's permissions.
 //! * No mount point is reached through a symlink, which an earlier command of the lease could have created.
 
 use std::ffi::OsString;
@@ -66,28 +66,23 @@ pub(in crate::sandbox) fn enter_callers_view(
         }
     }
 
+    if view.hidden.is_dir() {
+        // The cover becomes read-only if it is below a named directory.
+        view.shown.iter().try_for_each(|path| create_mount_point(path, true).map(drop))?;
+    }
+
     let (words, env) = spec.command_and_env();
     let named = caller.impersonate(|| Ok(named_paths::open(&words, &env, view, &points)))?;
-    let mut named: Vec<_> = named.into_iter().map(|(path, it)| Ok((path, clone(&it)?))).collect::<io::Result<_>>()?;
-    named.iter().filter(|(_, tree)| !is_directory(tree)).try_for_each(|(path, tree)| make_read_only(tree, path))?;
+    let named: Vec<_> = named.into_iter().map(|it| Ok((clone(&it)?, it))).collect::<io::Result<_>>()?;
 
     private.iter().try_for_each(|(point, tree)| attach_mount(tree, point))?;
     if let Some(memory) = memory.filter(|_| spec.joins.is_none()) {
         mount("tmpfs", &memory, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
     }
 
-    caller.impersonate(|| {
-        named.retain(|(path, tree)| is_directory(tree) || !named_paths::belongs_to_job(path));
-        Ok(())
-    })?;
-
-    for (path, tree) in named.iter().map(|(path, tree)| (path, tree)).chain(shown.iter().map(|(path, it)| (*path, it)))
-    {
-        let create = || create_mount_point(path, is_directory(tree));
-        // Elsewhere, the path is below a cover that only the agent can write to.
-        let is_callers = is_private(path) && !named.iter().any(|(outer, _)| outer != path && path.starts_with(outer));
-        let point = if is_callers { caller.impersonate(create) } else { create() };
-        let point = point.map_err(|error| path_error("way to", path, error))?;
+    let named = named.iter().filter(|(_, it)| it.is_writable || !named_paths::belongs_to_job(&it.path));
+    for (path, tree) in named.map(|(tree, it)| (&it.path, tree)).chain(shown.iter().map(|(path, it)| (*path, it))) {
+        let point = create_mount_point(path, is_directory(tree)).map_err(|error| path_error("way to", path, error))?;
         let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
         rustix::mount::move_mount(tree, c"", &point, c"", flags)
             .map_err(|error| path_error("place", path, error.into()))?;
@@ -108,12 +103,13 @@ fn open_mount_namespace(caller: &Caller) -> io::Result<File> {
 }
 
 /// Returns a detached clone of an opened path and the mounts below it.
-fn clone(file: &File) -> io::Result<OwnedFd> {
+fn clone(named: &named_paths::NamedPath) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH
         | OpenTreeFlags::AT_RECURSIVE;
-    Ok(rustix::mount::open_tree(file, c"", flags)?)
+    let tree = rustix::mount::open_tree(&named.file, c"", flags)?;
+    if named.is_writable { Ok(tree) } else { make_read_only(&tree, &named.path).map(|()| tree) }
 }
 
 fn is_directory(file: &OwnedFd) -> bool {
@@ -126,11 +122,7 @@ fn create_mount_point(path: &Path, is_directory: bool) -> io::Result<OwnedFd> {
     let mut opened = rustix::fs::open("/", flags, Mode::empty())?;
     let mut names = path.iter().skip(1).peekable();
     while let Some(name) = names.next() {
-        let created = if is_directory || names.peek().is_some() {
-            rustix::fs::mkdirat(opened.as_fd(), name, Mode::from_raw_mode(0o755))
-        } else {
-            named_paths::create_placeholder(opened.as_fd(), name)
-        };
+        let created = named_paths::create_placeholder(opened.as_fd(), name, is_directory || names.peek().is_some());
         created.or_else(|error| if error == Errno::EXIST { Ok(()) } else { Err(error) })?;
         opened = rustix::fs::openat(opened.as_fd(), name, flags, Mode::empty())?;
     }

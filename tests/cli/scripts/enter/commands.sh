@@ -31,12 +31,12 @@ ls /tmp/$mark /var/tmp/$mark /dev/shm/$mark 2> /dev/null; when_workers available
 #> [exit 0]
 
 ## a script and a socket in /tmp stay usable, but other files there are hidden
-shared=$(mktemp -d -p /tmp); trap 'rm -rf $shared' EXIT; mkdir "$shared/a b"
-echo 'echo "script $1"' | tee "$shared/a b/job.sh" > $shared/other.sh; chmod +x "$shared/a b/job.sh"; touch $shared/hidden
+shared=$(mktemp -d -p /tmp); trap 'rm -rf $shared{,.hidden}' EXIT; mkdir "$shared/a b"
+echo 'echo "script $1"' | tee "$shared/a b/job.sh" > $shared/other.sh; chmod +x "$shared/a b/job.sh"; touch $shared.hidden
 ssh-agent -Da $shared/agent > /dev/null & when "test -S $shared/agent"; lease script
 remuda enter w-1 --job script --keep -- "$shared/a b/job.sh" one
 #> script one
-SSH_AUTH_SOCK=$shared/agent remuda enter w-1 --job script -- sh -c "sh $shared/other.sh two; ssh-add -l; ls \${SSH_AUTH_SOCK%/*} | grep -c hidden"
+SSH_AUTH_SOCK=$shared/agent remuda enter w-1 --job script -- sh -c "sh $shared/other.sh two; ssh-add -l; ls /tmp | grep -c hidden"
 #> script two
 #> The agent has no identities.
 #> 0

@@ -37,8 +37,12 @@ OUTPUT=$shared/other remuda enter w-1 --job steps -- sh -c 'echo mine >$OUTPUT' 
 #> failed
 #> Read-only file system
 
-## a directory of the host stays hidden, so the job gets its own
-mkdir $shared/build; lease steps
-remuda enter w-1 --job steps -- sh -c "mkdir -p $shared/build; touch $shared/build/left"
-lease next; remuda enter w-1 --job next -- test ! -e $shared/build/left; ls $shared/build
-#> [exit 0]
+## so does a write to a directory of the host, even in a later step
+touch $shared/input; lease steps; step cat $shared/input
+for target in $shared $shared/new $shared/input.out; do step cp /etc/passwd $target 2> /dev/null || echo failed; done
+remuda enter w-1 --job steps -- sh -c "mkdir -p $shared/build" 2>&1 | grep -o 'Read-only file system'; ls $shared
+#> failed
+#> failed
+#> failed
+#> Read-only file system
+#> input
