@@ -109,8 +109,8 @@ impl EventReader {
 /// ends a lease or marks a worker clean.
 fn to_lease_event(event: &v1::Event) -> Option<LeaseEvent> {
     let kind = match (event.from(), event.to()) {
+        (State::Busy, State::Busy | State::Unspecified) => return None,
         (_, State::Busy) => EventKind::Begun,
-        (State::Busy, State::Unspecified) => return None,
         (State::Busy, _) => EventKind::Ended,
         (State::Cleaning, State::Ready) => EventKind::Cleaned,
         _ => return None,
@@ -157,6 +157,7 @@ mod tests {
         assert_eq!(kind(State::Ready, State::Busy), Some(EventKind::Begun));
         assert_eq!(kind(State::Busy, State::Cleaning), Some(EventKind::Ended));
         assert_eq!(kind(State::Busy, State::Unspecified), None, "a note about a leased worker is not a transition");
+        assert_eq!(kind(State::Busy, State::Busy), None);
         assert_eq!(kind(State::Cleaning, State::Ready), Some(EventKind::Cleaned));
         assert_eq!(kind(State::Cleaning, State::Cleaning), None);
         assert_eq!(kind(State::Ready, State::Available), None);
