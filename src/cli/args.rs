@@ -171,7 +171,7 @@ Example:
 Exit status: the command's, or 125 if Remuda failed or the job was stopped.";
 
 const LEASE_HELP_FOOTER: &str = "\
-If you hold only one worker, `renew` and `return` need neither its name nor a lease file.
+If this shell holds only one worker, `renew` and `return` need neither its name nor a lease file.
 
 Examples:
   remuda acquire
@@ -179,7 +179,7 @@ Examples:
   remuda return";
 
 const ACQUIRE_HELP_FOOTER: &str = "\
-If you hold only one worker, `renew` and `return` need neither its name nor a lease file. \
+If this shell holds only one worker, `renew` and `return` need neither its name nor a lease file. \
 In scripts, pass CMD to hold the worker for as
 long as that command runs. `acquire` then exits with the command's status.
 
@@ -189,7 +189,9 @@ counts as a lost lease. With --count, REMUDA_WORKER_COUNT is the number of worke
 variables such as REMUDA_2_WORKER and
 REMUDA_2_LEASE describe each, and losing any of the leases ends CMD.
 
-If the lease is lost, the processes of CMD receive SIGTERM, and SIGKILL five seconds later. \
+The processes of CMD are suspended while the lease may have expired. If it is lost, they receive SIGTERM, \
+and SIGKILL five seconds later,
+or at once if another job may already have the worker. \
 On a lease-only worker, its background
 processes are also stopped 10 seconds after it exits, except for daemons. \
 Remuda cannot stop the processes of other users, nor

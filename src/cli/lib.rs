@@ -35,6 +35,7 @@ use std::time::Duration;
 
 use args::{Cli, Command};
 use error::Failure;
+use state::shell_leases::{self, Holder};
 
 /// How long to wait at exit for a replica's tasks, and then its threads, to close its databases. Each step normally
 /// takes milliseconds.
@@ -96,6 +97,14 @@ fn replica_thread_count() -> usize {
 }
 
 async fn run_subcommand(cli: Cli) -> ExitCode {
+    match &cli.command {
+        Command::Acquire(args) if args.command.is_empty() => {
+            shell_leases::begin(args.file.lease_file.as_deref().map_or(Holder::Shell, Holder::of_file));
+        }
+        Command::Acquire(_) | Command::Run(_) => shell_leases::begin(Holder::Command),
+        _ => {}
+    }
+
     let (context, command) = args::Context::from_cli(cli);
     let done = match command {
         Command::Run(args) => return commands::run::run(&context, args).await,

@@ -80,6 +80,11 @@ pub(crate) fn peek_pipe(_pipe: BorrowedFd<'_>, _limit: usize) -> Result<Vec<u8>,
     Err(Errno::NOSYS)
 }
 
+pub(crate) fn is_session_leader() -> bool {
+    // SAFETY: The calls take no pointers.
+    unsafe { libc::getsid(0) == libc::getpid() }
+}
+
 /// Connects to an abstract Unix socket.
 #[cfg(target_os = "linux")]
 pub(crate) fn connect_abstract(name: &str) -> std::io::Result<UnixStream> {

@@ -47,6 +47,30 @@ pub(crate) fn own_lineage() -> impl Iterator<Item = String> {
     })
 }
 
+/// Returns the ID and the start time of this process and of each ancestor, nearest first. Together they identify a
+/// process even after its ID has been reused.
+pub(crate) fn own_ancestry() -> impl Iterator<Item = (u32, String)> {
+    let read = |id: u32| parent_and_start(id).map(|(parent, start)| (id, parent, start));
+    let ancestry = std::iter::successors(read(std::process::id()), move |(_, parent, _)| read(*parent));
+    ancestry.map(|(id, _, start)| (id, start))
+}
+
+#[cfg(target_os = "linux")]
+fn parent_and_start(id: u32) -> Option<(u32, String)> {
+    let stat = std::fs::read(format!("/proc/{id}/stat")).ok()?;
+    let start = String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(19)?.to_owned();
+    Some((parse_stat(id, &stat)?.parent, start))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn parent_and_start(id: u32) -> Option<(u32, String)> {
+    let mut ps = Command::new("ps");
+    ps.args(["-o", "ppid=", "-o", "lstart=", "-p", &id.to_string()]).env("LC_ALL", "C").env("TZ", "UTC");
+    let line = String::from_utf8(ps.output().ok().filter(|_| id != 0)?.stdout).ok()?;
+    let mut fields = line.split_whitespace();
+    Some((fields.next()?.parse().ok()?, fields.collect()))
+}
+
 fn list_from_proc() -> Vec<Process> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());

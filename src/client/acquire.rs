@@ -282,8 +282,8 @@ impl Client {
             keys.map_err(AfterFailedAcquire::Failed)?.into_iter().map(|key| self.inner.leases.add(key)).collect();
         check_granted_count(&granted, count).map_err(AfterFailedAcquire::Failed)?;
 
-        // A lease that was granted from the queue must be claimed by renewing it.
-        if answered.waited || granted.iter().any(|lease| lease.unclaimed) {
+        // Until its upgrade is finished, a cluster does not claim the leases that it grants from the queue.
+        if granted.iter().any(|lease| lease.unclaimed) {
             self.renew_leases_now(&cancel.leases).await.map_err(AfterFailedAcquire::Failed)?;
         }
 

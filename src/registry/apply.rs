@@ -155,6 +155,7 @@ impl Entry<'_> {
                 self.return_after_exit(worker, *epoch, job, secret, *outcome, *exit_code)
             }
             Command::ReturnJob(request) => self.return_job(request),
+            Command::ClaimGrants { leases } => self.claim_grants(leases),
             Command::ReportEnteredJob { worker, epoch, progress } => self.report_entered_job(worker, *epoch, *progress),
             Command::EndLease { worker, epoch } => self.end_due_lease(worker, *epoch),
             Command::ReportProgress { runs } => Ok(self.report_progress(runs)),

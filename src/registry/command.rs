@@ -374,6 +374,12 @@ pub enum Command {
         /// The job's exit code, if it is known.
         exit_code: Option<u8>,
     },
+    /// Claims the leases that were granted to a queued acquire, on behalf of a client that is still waiting for them.
+    /// Requires [`HOLDERS_LEVEL`](crate::limits::HOLDERS_LEVEL).
+    ClaimGrants {
+        /// The worker and the epoch of each lease.
+        leases: Vec<(WorkerId, Token)>,
+    },
 }
 
 impl Command {
@@ -394,6 +400,7 @@ impl Command {
             | Self::ReturnJob(_)
             | Self::ReportEnteredJob { .. }
             | Self::ReturnAfterExit { .. }
+            | Self::ClaimGrants { .. }
             | Self::EndLease { .. }
             | Self::CompleteCleaning { .. }
             | Self::EndRun { .. }

@@ -340,3 +340,11 @@ pub(crate) const INHERITED_LEASE_MIN: Millis = Millis::mins(10);
 pub(crate) const fn class_limit(feature_level: u32) -> usize {
     if feature_level >= LARGE_POOLS_LEVEL { CLASSES_PER_LARGE_POOL_MAX } else { CLASSES_PER_POOL_MAX }
 }
+/// The feature level from which a cleaning waits for the local command of any lease, a replica can claim a grant, a
+/// limit counts a stopped job until its worker is clean, and a worker remembers the IDs of its recent jobs.
+pub const HOLDERS_LEVEL: u32 = 9;
+/// How long after a job has ended a request without an epoch can still mean that job. This is far longer than clients
+/// retry, but short enough for a nightly job to reuse its ID.
+pub const REUSED_ID_WINDOW: Millis = Millis::hours(1);
+/// The number of job IDs that a worker remembers for [`REUSED_ID_WINDOW`], whatever the shared history forgets.
+pub(crate) const RECENT_JOBS_MAX: usize = 16;

@@ -14,6 +14,7 @@ pub mod lease;
 pub mod lineage;
 pub mod plan;
 pub mod pool;
+pub(crate) mod recent_jobs;
 pub mod request;
 pub mod statistics;
 pub mod worker;

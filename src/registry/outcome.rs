@@ -201,6 +201,8 @@ pub enum Outcome {
         /// The version number (etag) of the pool's set of hosts after the change.
         etag: u64,
     },
+    /// The unclaimed leases among those of a `ClaimGrants` command are now claimed.
+    GrantsClaimed,
 }
 
 /// The details of a granted lease, as returned to its holder.
@@ -375,6 +377,7 @@ impl fmt::Display for Outcome {
             Self::HostsChanged { host, etag } => write!(f, "hosts changed {host} etag={etag}"),
             Self::DigestNoted => f.write_str("digest noted"),
             Self::Ticked => f.write_str("ticked"),
+            Self::GrantsClaimed => f.write_str("claimed"),
             Self::FeatureLevelRaised { level } => write!(f, "feature level {level}"),
             Self::GrantedAll(grants) => {
                 f.write_str("granted together")?;

@@ -49,8 +49,8 @@ pub enum Scope {
     /// it only if its code is `UNAVAILABLE`.
     Cluster,
     /// The error is about the replica that responded. Clients try the other replicas, or new connections through a load
-    /// balancer. If the code is `UNAVAILABLE` or `DEADLINE_EXCEEDED`, they continue until their deadline. Otherwise they
-    /// stop once all replicas have refused.
+    /// balancer. If the code is `UNAVAILABLE` or `DEADLINE_EXCEEDED`, they continue until their deadline. Otherwise
+    /// they stop once all replicas have refused.
     Replica,
 }
 
@@ -255,8 +255,8 @@ reasons! {
         "The job does not exist, or it has ended and the call requires a waiting or running job."
         "`remuda jobs` lists the jobs. Up to 100,000 ended jobs are kept, for one day each."
     EPOCH_NEEDED Request FailedPrecondition Absent 0
-        "The worker ran more than one job with this id within the last hour, so the call could be a retry for an \
-         earlier one."
+        "The worker ran more than one job with this id within the last hour, or the cluster cannot rule that out. The \
+         call could therefore be a retry for an earlier job."
         "Pass the epoch of the lease that you mean, or give each job its own id."
     OUTPUT_NOT_KEPT Request NotFound Absent 0
         "The job's host has no output for it: the job ran no command, the host does not keep output, or the output has \

@@ -333,6 +333,7 @@ fn possible_steps(command: &Command, worker: &Worker) -> Vec<Step> {
         | Command::DeletePool { .. }
         | Command::CancelAcquire { .. }
         | Command::RenewLeases { .. }
+        | Command::ClaimGrants { .. }
         | Command::ReportProgress { .. }
         | Command::RemoveWorker { .. }
         | Command::AcknowledgeRetired { .. }

@@ -52,7 +52,7 @@ pub(crate) struct JobsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct FetchResultsArgs {
-    /// Name of the job. Defaults to the last job that you started on this machine
+    /// Name of the job. Defaults to the last job that this shell has started
     #[arg(value_name = "NAME")]
     pub(crate) job: Option<String>,
     /// Directory in which to store the files, created if needed. Defaults to the one from which the job was started
@@ -62,7 +62,7 @@ pub(crate) struct FetchResultsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArgs {
-    /// Name of the job. Defaults to the last job that you started on this machine
+    /// Name of the job. Defaults to the last job that this shell has started
     #[arg(value_name = "NAME")]
     pub(crate) job: Option<String>,
     /// Follow the output until the job finishes, and exit with the job's status

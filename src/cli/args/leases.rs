@@ -176,10 +176,17 @@ pub(crate) struct LeaseFileArgs {
     pub(crate) lease_file: Option<PathBuf>,
 }
 
+impl LeaseFileArgs {
+    /// Returns `true` if the file comes from `REMUDA_LEASE`. A job that the command line names wins over such a file.
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.lease_file.as_ref().is_some_and(|file| std::env::var_os("REMUDA_LEASE").is_some_and(|it| *file == it))
+    }
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct HeldWorkerArgs {
     /// Worker that you hold, as POOL/WORKER or its ID. For exec and shell, this can also be the name of a running job.
-    /// Optional if you give a lease file or hold only one worker
+    /// Optional if you give a lease file, or if this shell holds only one worker
     #[arg(value_name = "WORKER")]
     pub(crate) worker: Option<String>,
     #[command(flatten)]
@@ -262,15 +269,15 @@ pub(crate) struct AcquireArgs {
     /// if you give a command to run, and not at all if you do not
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) wait: Option<Duration>,
-    /// Time after which the lease expires unless it is renewed, from 1s to 24h. Defaults to 15m in a terminal and to
-    /// the pool's lease.ttl setting otherwise
+    /// Time after which the lease expires unless it is renewed, from 1s to 24h. Defaults to the pool's lease.ttl
+    /// setting, but without CMD to at least 15m
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) ttl: Option<Duration>,
     /// Number of workers to lease, up to 64. Either all are leased or none. Each lease gets its own file
     #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = value_parsers::integer_parser::<u32>(1, 64))]
     pub(crate) count: u32,
     /// End all processes of CMD before a lease can expire, for example when the cluster is unreachable. By default, CMD
-    /// keeps running during an outage
+    /// is suspended until the lease has been renewed
     #[arg(long, requires = "command")]
     pub(crate) stop_before_expiry: bool,
     #[command(flatten)]
@@ -292,7 +299,8 @@ pub(crate) struct RenewArgs {
     /// Renew only the lease with this epoch. Needed if the worker had another job of this name within the last hour
     #[arg(long, requires = "job", value_parser = value_parsers::integer_parser::<u64>(1, u64::MAX))]
     pub(crate) epoch: Option<u64>,
-    /// New time to live of the lease, from 1s to 24h. Unchanged by default
+    /// New time to live of the lease, from 1s to 24h. Unchanged by default. A shorter one does not take back the time
+    /// that was already granted
     #[arg(long, value_name = "DURATION", value_parser = value_parsers::parse_duration)]
     pub(crate) ttl: Option<Duration>,
 }
@@ -336,11 +344,12 @@ pub(crate) struct ReturnArgs {
     /// Fails if you give a lease file of a different job
     #[arg(long)]
     pub(crate) job: Option<String>,
-    /// Return only the lease with this epoch, and never a later job of the same name
+    /// Return only the lease with this epoch. Needed if the worker had another job of this name within the last hour,
+    /// unless this shell has acquired it
     #[arg(long, value_parser = value_parsers::integer_parser::<u64>(1, u64::MAX))]
     pub(crate) epoch: Option<u64>,
-    /// Confirm that nothing uses the worker any more. Otherwise, when you return another process's lease-only worker,
-    /// its cleaning waits for that holder to stop
+    /// Confirm that nothing uses the worker any more. Otherwise the cleaning waits for another holder to stop, if
+    /// the worker is lease-only or held by `remuda acquire -- CMD`
     #[arg(long)]
     pub(crate) work_stopped: bool,
     /// How the job ended, and whether the worker can be used again. Defaults to failure if --exit-code is not 0, and

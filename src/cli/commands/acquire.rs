@@ -12,6 +12,7 @@
 //! # Invariants
 //!
 //! * The workers are returned however CMD ends, even if it could not be started.
+//! * No process of CMD runs at a time when another job may have one of its workers.
 //! * If CMD is cancelled or loses a lease, its processes have exited before any worker is returned. For lease-only
 //!   workers, this also holds for the background processes of a CMD that exits normally.
 //! * Once CMD has exited, its status is reported for every worker that it has not returned itself.
@@ -53,10 +54,11 @@ use crate::output::streams::{print_note, print_note_in_background};
 use crate::output::waiting;
 use crate::signals::{SIGHUP, SIGINT, TerminationSignals};
 use crate::state::lease_file::{self, LeaseFileGuard};
+use crate::state::shell_leases;
 use command_lease::CommandLease;
 use lease_expiry::{ExpiryWatch, WatchedLease};
+pub(crate) use lease_variables::inherited_lease_file;
 use lease_variables::set_lease_variables;
-pub(crate) use lease_variables::{inherited_lease_file, predates_enclosing_command};
 pub(crate) use local_processes::run_as_watchdog;
 use local_processes::{LocalProcesses, Scope, send_signal};
 use own_returns::OwnReturns;
@@ -98,7 +100,9 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let acquired = async {
         let wait = waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT);
         let root = args.wanted.root.options()?;
-        let request = build_acquire_request(client, &args.wanted, program_name(&args.command), wait, args.ttl).await?;
+        let mut request =
+            build_acquire_request(client, &args.wanted, program_name(&args.command), wait, args.ttl).await?;
+        request.job_labels.insert(remuda_wire::LOCAL_COMMAND_LABEL.to_owned(), "true".to_owned());
         let held = acquire_without_renewal(client, &request, args.count, &args.wanted).await?;
         prepare_roots_or_return(client, &held, &root).await.map(|()| held)
     };
@@ -109,6 +113,9 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
             return Ok(exit_status_for_signal(signal));
         }
     };
+
+    shell_leases::record_leases(held.iter().map(|(key, _)| key));
+    shell_leases::hide_from_children();
 
     let hold = |(number, (key, granted))| {
         let file = directory.path().join(format!("lease-{number}.json"));
@@ -138,8 +145,7 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
 /// Gives the workers of `remuda acquire -- CMD` back to their pool. `result` is the job's outcome and exit code, as for
 /// [`return_worker`].
 ///
-/// Leases that have already ended are skipped, except on lease-only workers (which run no commands). Their cleaning may
-/// be waiting for this confirmation that they are no longer in use.
+/// This includes leases that have already ended, because their workers' cleaning waits for this confirmation.
 async fn return_workers(
     client: &Client,
     leases: &[CommandLease],
@@ -148,18 +154,12 @@ async fn return_workers(
 ) -> Result<(), Failure> {
     let mut returned = Ok(());
     let has_status = matches!(result, Some((_, Some(_))));
-    for held @ CommandLease { lease, granted, .. } in leases {
+    for held @ CommandLease { lease, .. } in leases {
         if result.is_some() && held.check_if_returned(client).await {
             continue;
         }
 
-        let ended = lease.status().ended;
-        let has_ended = ended.is_some();
-        // After a denial of access, the cluster still has the lease.
-        if ended.is_some_and(|ended| !ended.is_access_denied()) && !granted.commands_disabled {
-            continue;
-        }
-
+        let has_ended = lease.status().ended.is_some();
         match return_worker(client, lease, result, CleaningWaitMode::No, signals).await {
             Ok(_) => {}
             // Without a status, the caller already has a failure to report.
@@ -192,9 +192,7 @@ async fn run_with_lease_files(
     spawned: &mut bool,
 ) -> Result<u8, Failure> {
     // Also store the leases in the default location, so that `remuda exec` can find them by name.
-    let store =
-        |held: &CommandLease| LeaseFileGuard::for_local_command(held.lease.key(), held.granted.commands_disabled);
-    let _stored: Vec<_> = leases.iter().map(store).collect();
+    let _stored: Vec<_> = leases.iter().map(|held| LeaseFileGuard::new(held.lease.key())).collect();
     for held in leases.iter_mut() {
         lease_file::write(Some(&held.file), held.lease.key())?;
     }
@@ -249,13 +247,19 @@ async fn run_local_command(
     }
 
     let mut must_stop = pin!(wait_until_command_must_stop(client, leases, expiry));
-    let mut warnings = pin!(expiry.report_late_renewals());
+    let processes = &processes;
+    let mut suspensions = pin!(expiry.suspend_while_in_doubt(processes));
     let mut is_signalled = false;
     let (failure, why) = loop {
         tokio::select! {
             biased;
             // Handle a signal before the child exit that it may have caused.
             signal = signals.next() => {
+                if expiry.must_kill() {
+                    // A suspended command cannot handle the signal.
+                    processes.end(Scope::All, || true).await;
+                    return Ok(exit_status_for_signal(signal));
+                }
                 is_signalled = true;
                 if !(matches!(signal, SIGINT | SIGHUP) && is_in_foreground()) {
                     forward_signal(&child, signal);
@@ -284,16 +288,20 @@ async fn run_local_command(
 
                 tokio::select! {
                     biased;
-                    () = wait_for_background_processes(&processes, leases, expiry) => {}
+                    () = wait_for_background_processes(processes, leases, expiry) => {}
                     _ = signals.next() => {}
                     _ = &mut must_stop => {}
-                    never = &mut warnings => match never {},
+                    never = &mut suspensions => match never {},
                 }
-                end_background_processes(&processes, leases, expiry).await;
+                end_background_processes(processes, leases, expiry).await;
+                if expiry.must_kill() {
+                    // The command may have exited just as its daemons were suspended.
+                    processes.resume();
+                }
                 return Ok(status);
             }
+            never = &mut suspensions => match never {},
             stop = &mut must_stop => break stop,
-            never = &mut warnings => match never {},
             _ = child_exits.recv() => processes.reap_orphans(child.id()),
         }
     };
@@ -327,6 +335,7 @@ async fn wait_until_command_must_stop(
             _ = expiry.wait_until_expiry_is_near() => false,
         };
         if !was_returned {
+            expiry.learn_handover_deadlines(client).await;
             return (failure, "it no longer holds its worker");
         }
     }

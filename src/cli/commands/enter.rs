@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 use remuda_client::{Client, LeaseKey};
 use remuda_wire::agent::v1::{EnterRequest, EnterResponse, LeaseProof};
 use remuda_wire::enter;
-use remuda_wire::v1::EnterJobRequest;
+use remuda_wire::v1::{EnterJobRequest, JobOutcome};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use tokio::signal::unix::SignalKind;
 
 use crate::args::{Context, EnterArgs};
-use crate::commands::acquire::report_own_return;
+use crate::commands::acquire::{inherited_lease_file, report_own_return};
 use crate::commands::remote::exit_status::{exit_notes, into_exit_code, shell_status};
 use crate::commands::remote::relayed_signals::RelayedSignals;
 use crate::error::Failure;
 use crate::output::formatting::short_name;
 use crate::output::streams::print_note;
-use crate::state::lease_file;
+use crate::state::{lease_file, lease_lookup, shell_leases};
 use crate::{names, os};
 
 /// How long to wait for the agent's socket, which is long enough for the agent to restart.
@@ -42,7 +42,11 @@ async fn run_inside_lease(context: &Context, args: EnterArgs) -> Result<u8, Fail
     let client = context.client()?;
     let job = identify_job(&client, &args).await?;
     let worker = job.worker.clone();
+    let own_epoch = shell_leases::unreleased_epoch(Some(&worker), &job.job_id);
     let granted = client.request(job).await?;
+    if own_epoch.is_some_and(|own| own != granted.epoch) {
+        return Err(Failure::other("this shell's lease has ended, and another job of that name has the worker"));
+    }
     let socket = Arc::new(connect(&granted.agent_id, &short_name(&worker)).await?);
 
     let granted_revision = granted.header.map_or(0, |header| header.revision);
@@ -76,6 +80,8 @@ async fn run_inside_lease(context: &Context, args: EnterArgs) -> Result<u8, Fail
     let exit = response.exit.ok_or_else(|| Failure::other(remuda_daemon::escape::line(&response.error).to_string()))?;
     if !args.keep {
         report_own_return(&worker, granted.epoch);
+        shell_leases::release(&worker, granted.epoch);
+        confirm_return(&client, granted.epoch, shell_status(&exit)).await;
     }
 
     // The hints are about the differences between this machine and a worker.
@@ -83,9 +89,18 @@ async fn run_inside_lease(context: &Context, args: EnterArgs) -> Result<u8, Fail
     Ok(shell_status(&exit))
 }
 
+/// Returns the worker on behalf of an enclosing `remuda acquire -- CMD`, for which the cleaning would otherwise wait.
+async fn confirm_return(client: &Client, epoch: u64, status: u8) {
+    let mut stored = lease_file::list_stored_leases(None).unwrap_or_default().into_iter().map(|lease| lease.key);
+    if let Some(key) = stored.find(|key| key.epoch == epoch && inherited_lease_file(key).is_some()) {
+        let returning = client.begin_return_with_exit_status(&key, JobOutcome::Unspecified, Some(status.into()));
+        let _ = tokio::time::timeout(REPORT_TIMEOUT, returning).await;
+    }
+}
+
 /// Names the job for the cluster, with the secret from the lease file if there is one for that job.
 async fn identify_job(client: &Client, args: &EnterArgs) -> Result<EnterJobRequest, Failure> {
-    let key = args.file.lease_file.as_deref().map(|file| lease_file::read_for_worker(file, args.worker.as_deref()));
+    let key = args.file.lease_file.as_deref().map(|file| lease_lookup::read_own_file(file, args.worker.as_deref()));
     let is_of_job = |key: &LeaseKey| args.job.as_ref().is_none_or(|job| job == key.job.as_str());
 
     match (key, args.worker.as_deref().zip(args.job.clone())) {

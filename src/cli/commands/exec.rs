@@ -24,6 +24,7 @@ use crate::commands::remote::terminal::{pass_on_ctrl_c, start_and_forward_comman
 use crate::error::Failure;
 use crate::signals::TerminationSignals;
 use crate::state::lease_lookup::{self, LeaseLookupPurpose};
+use crate::state::shell_leases;
 
 /// The timeout for best-effort calls after the command exits, such as deleting its output. The end of the lease cleans
 /// up anyway.
@@ -133,9 +134,20 @@ pub(crate) async fn find_and_hold_lease(context: &Context, held: &HeldWorkerArgs
     let file = held.file.lease_file.as_deref();
     let name = held.worker.as_deref();
     let key = match (lease_lookup::find_lease(&client, file, name, LeaseLookupPurpose::Work).await, name) {
-        (Ok((_, key)), _) => key,
-        (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name)) if file.is_none() => {
-            keys::obtain_exec_access_key(&client, name).await?.ok_or(no_lease)?
+        (Ok(found), _) => found.key,
+        (Err(no_lease @ (Failure::NotFound(_) | Failure::Usage(_))), Some(name))
+            if file.is_none() || held.file.is_inherited() =>
+        {
+            // Another job may have the same name, so this shell's own lease comes first.
+            let inherited = file.and_then(|file| lease_lookup::read_own_file(file, None).ok());
+            let own = lease_lookup::partition_stored_leases(None)?.0.into_iter().map(|lease| lease.key);
+            match inherited.into_iter().chain(own).filter(|key| key.job.as_str() == name).collect::<Vec<_>>()[..] {
+                [ref key, ref rest @ ..] if rest.iter().all(|it| it == key) => key.clone(),
+                _ => {
+                    let own_epoch = shell_leases::unreleased_epoch(None, name);
+                    keys::obtain_exec_access_key(&client, name, own_epoch).await?.ok_or(no_lease)?
+                }
+            }
         }
         (Err(failure), _) => return Err(failure),
     };

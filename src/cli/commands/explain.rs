@@ -38,11 +38,16 @@ const JOB_ERROR_REASONS: [(&str, &str, &str); 5] = [
 ];
 
 /// The error codes that the Python client reports, each as name, meaning and remedy.
-const PYTHON_CLIENT_REASONS: [(&str, &str, &str); 2] = [
+const PYTHON_CLIENT_REASONS: [(&str, &str, &str); 3] = [
     (
         "CLIENT_CLOSED",
         "The client was closed before or during the call.",
         "Close a client only when nothing uses it any more.",
+    ),
+    (
+        "LEASE_UNCONFIRMED",
+        "A `with` block ended when its lease may already have expired, and the worker could not be returned.",
+        "Repeat the work, because another job may have used the worker meanwhile.",
     ),
     (
         "OUTPUT_LOST",

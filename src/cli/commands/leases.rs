@@ -16,16 +16,17 @@ use crate::commands::root::prepare_roots_or_return;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
-use crate::output::{self, formatting, streams, terminal, waiting};
-use crate::state::lease_lookup::{self, LeaseLookupPurpose};
-use crate::state::{lease_file, unique_leases};
+use crate::output::{self, formatting, streams, waiting};
+use crate::state::lease_lookup::{self, FoundLease, LeaseLookupPurpose};
+use crate::state::shell_leases::{self, Holder};
+use crate::state::{active_leases, lease_file};
 
 /// How long `acquire` waits for the current state of its leases before printing them.
 const LEASE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The default TTL of a lease acquired in a terminal. It leaves the user time to think between commands, each of which
-/// renews the lease.
-const INTERACTIVE_TTL: Duration = Duration::from_secs(15 * 60);
+/// The shortest default TTL of a lease that nothing renews in the background. It leaves time to think or work between
+/// commands, each of which renews the lease.
+const UNATTENDED_TTL: Duration = Duration::from_secs(15 * 60);
 /// How long a non-interactive command waits for a worker if `--wait` is not given.
 pub(crate) const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -53,10 +54,13 @@ pub(crate) async fn build_acquire_request(
 
 pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&user_at_host());
-    let is_interactive = args.ttl.is_none() && terminal::is_interactive_session();
     let wait = waiting::wait_timeout(args.wait, Duration::ZERO);
-    let ttl = if is_interactive { Some(INTERACTIVE_TTL) } else { args.ttl };
-    let request = build_acquire_request(&client, &args.wanted, "acquire".as_ref(), wait, ttl).await?;
+    let mut request = build_acquire_request(&client, &args.wanted, "acquire".as_ref(), wait, args.ttl).await?;
+    if request.ttl.is_none() {
+        request.ttl = Some(pool_ttl(&client, &request).await.unwrap_or_default().max(UNATTENDED_TTL));
+    }
+
+    forget_ended_leases(&client).await?;
     if args.count > 1 {
         return acquire_all(context, &client, &request, &args).await;
     }
@@ -65,7 +69,7 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     let file = args.file.lease_file.as_deref();
     lease_file::prepare_directory(file)?;
     if let Some(file) = file {
-        unique_leases::check_file_is_free(&client, file, false).await?;
+        active_leases::check_file_is_free(&client, file).await?;
     }
 
     let root = args.wanted.root.options()?;
@@ -75,39 +79,27 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
 
-    let path = match store_lease(&client, file, &key, granted.unique_job_id).await {
+    let path = match store_lease(&client, file, &key).await {
         Ok(path) => path,
         Err(failure) => {
             client.return_unused(&key).await?;
             return Err(failure);
         }
     };
+    shell_leases::record_leases([&key]);
     if files::is_stream(&path) {
         // The lease has already been printed to stdout, and is the only output.
         return Ok(());
     }
 
     let worker = formatting::short_name(key.worker.as_str());
-    let minutes = INTERACTIVE_TTL.as_secs() / 60;
-    let command = if granted.unique_job_id {
-        format!("remuda return {worker} --job {}", key.job)
-    } else {
-        "remuda return".to_owned()
-    };
-    let message = match is_interactive {
-        true => format!("{worker} is yours for {minutes} minutes after each command, or until `{command}`."),
-        false => {
-            format!("{worker} is yours for {}, or until `{command}`.", formatting::format_duration(granted.remaining))
-        }
-    };
-
     if output::is_interactive(context.output) {
-        return output::print_line(&message);
+        let time = formatting::format_duration(granted.remaining);
+        return output::print_line(&format!(
+            "{worker} is yours for {time} after each command, or until `remuda return`."
+        ));
     }
     streams::print_note(format_args!("lease: {}", path.display()));
-    if is_interactive {
-        streams::print_note(message);
-    }
 
     let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
     output::print(
@@ -116,44 +108,37 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     )
 }
 
-/// Writes a lease to `file` or to its worker's default file, and returns the path. If `is_unique` is `true`, fails
-/// instead of overwriting an active lease.
-async fn store_lease(
-    client: &Client,
-    file: Option<&Path>,
-    key: &LeaseKey,
-    is_unique: bool,
-) -> Result<PathBuf, Failure> {
-    if let Some(file) = file.filter(|_| is_unique) {
-        let _lock = unique_leases::lock_directory_of(file).await?;
-        unique_leases::check_file_is_free(client, file, true).await?;
-        return lease_file::write(Some(file), key);
-    }
-
-    let existing = file.filter(|file| !files::is_stream(file) && file.is_file());
-    let replaced = existing.and_then(|file| lease_file::read_for_worker(file, None).ok());
-    let path = lease_file::write(file, key)?;
-    if let Some(replaced) = replaced {
-        keep_replaced_lease(client, &replaced, &path).await;
-    }
-    Ok(path)
+/// Returns the `lease.ttl` of the pool that a request asks, or `None` if it cannot be read. The acquire reports why.
+async fn pool_ttl(client: &Client, request: &Acquire) -> Option<Duration> {
+    let name = request.pool.as_str().split("/workers/").next()?.to_owned();
+    let pool = client.request(v1::GetPoolRequest { name, read: None }).await.ok()?.pool?;
+    pool.spec?.lease?.ttl?.try_into().ok()
 }
 
-/// Saves a lease to its worker's default lease file, because `file` has been overwritten. Does nothing if the cluster
-/// says that the lease has ended.
-async fn keep_replaced_lease(client: &Client, key: &LeaseKey, file: &Path) {
-    match client.lease(&key.worker).await {
-        Ok(lease) if lease.epoch != key.epoch => return,
-        Err(error) if error.code() == Code::NotFound => return,
-        Ok(_) | Err(_) => {}
+/// Forgets this shell's earlier leases that have ended, so that the next lease is its only one.
+async fn forget_ended_leases(client: &Client) -> Result<(), Failure> {
+    let requests = shell_leases::of_this_shell();
+    let stored = lease_file::list_stored_leases(None).unwrap_or_default();
+    for (worker, epoch) in requests.iter().filter(|it| it.holder == Holder::Shell).flat_map(|it| it.unreleased()) {
+        if let Some(lease) = stored.iter().find(|lease| lease.key.epoch == *epoch) {
+            let cluster = client.request(v1::GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
+            if !lease.key.secret.is_for_cluster(&cluster) || active_leases::is_active(client, &lease.key).await? {
+                continue;
+            }
+            lease_file::remove_or_archive(&lease.path, &lease.key);
+        }
+        shell_leases::release(worker, *epoch);
     }
+    Ok(())
+}
 
-    let outcome = match lease_file::write(None, key) {
-        Ok(path) => format!("is now in {}", path.display()),
-        Err(failure) => format!("could not be saved: {}", failure.message()),
-    };
-    let worker = formatting::short_name(key.worker.as_str());
-    streams::print_note(format_args!("warning: {} held a running lease of {worker}, which {outcome}", file.display()));
+/// Writes a lease to `file` or to its worker's default file, and returns the path. Fails instead of overwriting an
+/// active lease.
+async fn store_lease(client: &Client, file: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
+    let Some(file) = file else { return lease_file::write(None, key) };
+    let _lock = active_leases::lock_directory_of(file).await?;
+    active_leases::check_file_is_free(client, file).await?;
+    lease_file::write(Some(file), key)
 }
 
 /// Acquires `count` workers, preferring those whose agents respond. The leases are not renewed in the background.
@@ -174,8 +159,8 @@ pub(crate) async fn acquire_without_renewal(
     .await
 }
 
-/// Runs `acquire` like [`waiting::acquire_with_status`]. If the pool has seen a generated job name before, which happens
-/// in a busy pool, tries again with a longer one.
+/// Runs `acquire` like [`waiting::acquire_with_status`]. If the pool has seen a generated job name before, which
+/// happens in a busy pool, tries again with a longer one.
 pub(crate) async fn acquire_under_free_name<T>(
     client: &Client,
     request: &Acquire,
@@ -183,6 +168,7 @@ pub(crate) async fn acquire_under_free_name<T>(
     wanted: &LeaseRequestArgs,
     acquire: impl AsyncFn(&Acquire) -> Result<T, Error>,
 ) -> Result<T, Failure> {
+    shell_leases::record_job(request.job.as_str());
     let is_generated = wanted.job.is_none() || wanted.is_job_generated;
     waiting::acquire_with_status(client, request, count, async |asked| match acquire(asked).await {
         Err(error) if is_generated && error.is(reasons::JOB_ID_USED.name) => {
@@ -224,6 +210,8 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
         }
         return Err(failure);
     }
+    shell_leases::record_leases(held.iter().map(|(key, _)| key));
+
     let mut answer = AcquireWorkerResponse::default();
     let deadline = tokio::time::Instant::now() + LEASE_LOOKUP_TIMEOUT;
     for (key, granted) in held {
@@ -248,25 +236,31 @@ fn write_lease_files(held: &[(LeaseKey, v1::Lease)]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Finds the lease that the arguments of `renew` or `return` refer to, and returns it with the path of its file.
-pub(super) async fn find_own_lease(client: &Client, held: &HeldWorkerArgs) -> Result<(PathBuf, LeaseKey), Failure> {
+/// Finds the lease that the arguments of `renew` or `return` refer to.
+pub(super) async fn find_own_lease(client: &Client, held: &HeldWorkerArgs) -> Result<FoundLease, Failure> {
     let worker = held.worker.as_deref();
     lease_lookup::find_lease(client, held.file.lease_file.as_deref(), worker, LeaseLookupPurpose::Holder).await
+}
+
+/// Returns the epoch of the lease of a job on a worker, if the lease file or this shell knows it.
+pub(super) fn own_epoch(held: &HeldWorkerArgs, worker: &WorkerId, job: &str) -> Option<u64> {
+    let file = held.file.lease_file.as_deref().filter(|file| !files::is_stream(file));
+    let in_file = file.and_then(|file| lease_file::read_for_worker(file, Some(worker.as_str())).ok());
+    let in_file = in_file.filter(|key| key.job.as_str() == job && !lease_file::may_be_rounded(key.epoch));
+
+    shell_leases::unreleased_epoch(Some(worker.as_str()), job).or(in_file.map(|key| key.epoch))
 }
 
 pub(crate) async fn renew_lease(context: &Context, args: RenewArgs) -> Result<(), Failure> {
     let client = context.client()?;
     if let (Some(worker), Some(job)) = (&args.held.worker, &args.job) {
         let worker = names::resolve_worker(&client, worker).await?;
-        let result = client.renew_by_job(&worker, &job.parse()?, args.epoch, args.ttl).await?;
+        let epoch = args.epoch.or_else(|| own_epoch(&args.held, &worker, job));
+        let result = client.renew_by_job(&worker, &job.parse()?, epoch, args.ttl).await?;
         return output::print(context.output, &RenewLeasesResponse { header: None, results: vec![result] });
     }
 
-    let (path, key) = find_own_lease(&client, &args.held).await?;
-    if args.held.file.lease_file.is_none() && inherited_lease_file(&key).is_none() {
-        unique_leases::check_may_guess(&client, &key).await?;
-    }
-
+    let FoundLease { path, key, .. } = find_own_lease(&client, &args.held).await?;
     let result = client.renew(&key, args.ttl).await?;
     if !result.refused.is_empty() {
         // An interrupted lease cannot be renewed, but keep its file so that the worker can still be returned.

@@ -1,8 +1,7 @@
 //! The `remuda return` command, which ends a lease and waits for the worker to be cleaned.
 //!
-//! A return that presents the lease's secret confirms that the holder has stopped, so a lease-only worker is cleaned at
-//! once. Anyone else returns the worker by its job. That includes a user who has access to the secret only because a
-//! running `remuda acquire -- CMD` has stored it.
+//! The holder returns a worker with the lease's secret, which confirms that its work has stopped. That is whoever names
+//! the lease's file, or the shell that has acquired the lease. Anyone else returns the worker by its job.
 
 mod wait;
 
@@ -12,21 +11,19 @@ use remuda_wire::reasons;
 use remuda_wire::v1::JobOutcome;
 
 use crate::args::{Context, OutcomeArg, ReturnArgs};
-use crate::commands::acquire::{inherited_lease_file, predates_enclosing_command, report_own_return};
-use crate::commands::leases::find_own_lease;
+use crate::commands::acquire::{inherited_lease_file, report_own_return};
+use crate::commands::leases::{find_own_lease, own_epoch};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
 use crate::output::streams::print_note;
-use crate::state::{lease_file, lease_lookup, unique_leases};
+use crate::state::lease_lookup::{self, FoundLease, LeaseLookupPurpose};
+use crate::state::{lease_file, shell_leases};
 use wait::{BegunReturn, Holder};
 
 pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result<(), Failure> {
     let client = context.client()?.held_by(&user_at_host());
-    let begun = match job_without_lease_file(&client, &args).await? {
-        Some((worker, job)) => return_by_job(&client, worker, job, &args).await,
-        None => return_from_lease_file(&client, &args).await,
-    };
+    let begun = begin_return(&client, &args).await;
     if begun.is_err() && args.epoch.is_some_and(lease_file::may_be_rounded) {
         print_note("remuda: a JSON tool may have rounded --epoch; `remuda jobs NAME -o json` has it as a string");
     }
@@ -45,25 +42,24 @@ pub(crate) async fn return_worker(context: &Context, args: ReturnArgs) -> Result
     }
 }
 
-/// Returns the worker and job names given to `remuda return`, if they are the only way to identify the lease.
-///
-/// Returns `None` if either name is missing. Also returns `None` if a lease file was given, or if a stored one matches.
-async fn job_without_lease_file<'a>(
-    client: &Client,
-    args: &'a ReturnArgs,
-) -> Result<Option<(&'a str, &'a str)>, Failure> {
-    let worker = args.held.worker.as_deref();
-    let job = args.job.as_deref().filter(|_| args.held.file.lease_file.is_none());
-    let Some((worker, job)) = worker.zip(job) else { return Ok(None) };
+async fn begin_return(client: &Client, args: &ReturnArgs) -> Result<BegunReturn, Failure> {
+    let file = &args.held.file;
+    let named = args.held.worker.as_deref().zip(args.job.as_deref());
+    let Some((worker, job)) = named.filter(|_| file.lease_file.is_none() || file.is_inherited()) else {
+        return return_found_lease(client, find_own_lease(client, &args.held).await?, args).await;
+    };
 
-    let stored = lease_file::list_stored_leases(Some(worker)).unwrap_or_default();
-    for lease in stored.iter().filter(|lease| describe_mismatch(&lease.key, args).is_none()) {
-        let is_identified = args.epoch.is_some() || inherited_lease_file(&lease.key).is_some();
-        if is_identified || !lease_lookup::is_superseded(client, lease).await? {
-            return Ok(None);
-        }
+    // The worker and the job are named, so a lease that the shell happens to have counts only if it is that one.
+    let inherited = file.lease_file.as_deref().filter(|file| {
+        files::is_stream(file)
+            || lease_lookup::read_own_file(file, Some(worker)).is_ok_and(|key| describe_mismatch(&key, args).is_none())
+    });
+    let own = lease_lookup::partition_stored_leases(Some(worker)).unwrap_or_default().0;
+    if inherited.is_some() || own.iter().any(|lease| describe_mismatch(&lease.key, args).is_none()) {
+        let found = lease_lookup::find_lease(client, inherited, Some(worker), LeaseLookupPurpose::Holder).await?;
+        return return_found_lease(client, found, args).await;
     }
-    Ok(Some((worker, job)))
+    return_by_job(client, worker, job, args).await
 }
 
 /// Describes how a lease differs from `--job` or `--epoch`. Returns `None` if it matches them.
@@ -80,64 +76,41 @@ fn describe_mismatch(key: &LeaseKey, args: &ReturnArgs) -> Option<String> {
 
 async fn return_by_job(client: &Client, worker: &str, job: &str, args: &ReturnArgs) -> Result<BegunReturn, Failure> {
     let worker = names::resolve_worker(client, worker).await?;
-    let returned = client.return_worker_by_job(&worker, &job.parse()?, return_options(args)).await?;
+    let options = return_options(args).epoch(args.epoch.or_else(|| own_epoch(&args.held, &worker, job)));
+    let returned = client.return_worker_by_job(&worker, &job.parse()?, options).await?;
+    shell_leases::release(worker.as_str(), returned.epoch);
     if returned.already_returned {
         print_note(format_args!("remuda: the worker of {job} had already been returned"));
     }
     Ok(BegunReturn { worker, name: returned.return_name, holder: Holder::Unknown })
 }
 
-async fn return_from_lease_file(client: &Client, args: &ReturnArgs) -> Result<BegunReturn, Failure> {
-    let (path, key) = find_own_lease(client, &args.held).await?;
+async fn return_found_lease(client: &Client, found: FoundLease, args: &ReturnArgs) -> Result<BegunReturn, Failure> {
+    let FoundLease { path, key, is_holder } = found;
     if let Some(mismatch) = describe_mismatch(&key, args) {
         return Err(Failure::usage(format!("the lease in {} {mismatch}", files::name(&path).display())));
     }
 
-    let is_file_given = args.held.file.lease_file.is_some();
-    let is_named = args.held.worker.is_some() || args.job.is_some() || args.epoch.is_some();
-    if !is_file_given && !is_named && predates_enclosing_command(&key) {
-        return Err(Failure::usage(format!(
-            "{} was leased outside this script, so name the worker to return",
-            key.worker
-        )));
-    }
-
-    let inherited = if is_file_given { None } else { inherited_lease_file(&key) };
-    if !is_file_given && inherited.is_none() && args.job.is_none() && args.epoch.is_none() {
-        unique_leases::check_may_guess(client, &key).await?;
-    }
-
-    let is_found_by_job = args.job.is_some() && !is_file_given && inherited.is_none();
-    if is_found_by_job && args.epoch.is_none() {
-        client.warn_if_job_id_is_reused(&key.worker, &key.job, key.epoch).await;
-    }
-
-    let speaks_for_holder = is_file_given || inherited.is_some() || args.work_stopped;
-    if !speaks_for_holder && lease_file::is_used_by_local_command(&path) {
-        // The running `remuda acquire -- CMD` then stops CMD, and tells the cluster that the work has stopped.
+    if !is_holder && !args.work_stopped {
+        // The command that holds the lease then stops its work, and tells the cluster.
         let options = return_options(args).epoch(key.epoch);
         let name = client.return_worker_by_job(&key.worker, &key.job, options).await?.return_name;
         return Ok(BegunReturn { worker: key.worker, name, holder: Holder::LocalCommand });
     }
 
-    if is_found_by_job
-        && !args.work_stopped
-        && client.lease(&key.worker).await.is_ok_and(|lease| lease.commands_disabled)
-    {
-        print_note("remuda: this machine has the job's lease file, so this return implies --work-stopped");
-    }
-
     let begun = client.begin_return_with_exit_status(&key, job_outcome(args.outcome), args.exit_code).await;
     if begun.is_ok() {
         report_own_return(&key.worker, key.epoch);
+        shell_leases::release(key.worker.as_str(), key.epoch);
     }
     // The removal of the inherited file also tells `remuda acquire` that the worker was returned, and was not lost.
-    if begun.is_ok() || (matches!(begun, Err(WorkerReturnError::Stale(_))) && inherited_lease_file(&key).is_none()) {
+    let inherited = inherited_lease_file(&key);
+    if begun.is_ok() || (matches!(begun, Err(WorkerReturnError::Stale(_))) && inherited.is_none()) {
         inherited.iter().chain([&path]).for_each(|file| lease_file::remove_or_archive(file, &key));
     }
 
     // The cluster recognizes only the last lease's secret, but it remembers the returns of earlier jobs.
-    if is_found_by_job
+    if args.job.is_some()
         && matches!(&begun, Err(WorkerReturnError::Stale(error)) if error.is(reasons::STALE_LEASE.name))
         && let Ok(returned) =
             client.return_worker_by_job(&key.worker, &key.job, return_options(args).epoch(key.epoch)).await
@@ -151,7 +124,6 @@ fn return_options(args: &ReturnArgs) -> ReturnOptions {
     ReturnOptions::default()
         .outcome(job_outcome(args.outcome))
         .exit_status(args.exit_code)
-        .epoch(args.epoch)
         .work_stopped(args.work_stopped)
         .no_wait()
 }

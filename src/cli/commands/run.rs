@@ -49,6 +49,7 @@ use crate::names;
 use crate::output::waiting;
 use crate::signals::TerminationSignals;
 use crate::state::lease_file::LeaseFileGuard;
+use crate::state::shell_leases;
 use conclusion::{Conclusion, conclude, job_result};
 use status_file::StatusReport;
 
@@ -186,6 +187,7 @@ pub(super) async fn acquire_worker(
 
     let acquire = async |asked: &_| client.acquire_reachable(asked, |_| ()).await;
     let lease = leases::acquire_under_free_name(client, &request, 1, wanted, acquire).await?;
+    shell_leases::record_leases([lease.key()]);
 
     let may_use_other_label = has_labels && files.project().is_some();
     let has_chosen_key = has_job_key || (may_use_other_label && caches::uses_other_key_label(client, &lease).await);
@@ -272,7 +274,7 @@ fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
         ),
         (true, false) => print_progress(
             lease,
-            &format!("follow it with `remuda logs -f {job}`, and get its files with `remuda fetch`"),
+            &format!("follow it with `remuda logs -f {job}`, and get its files with `remuda fetch {job}`"),
         ),
     }
 }

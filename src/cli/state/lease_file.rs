@@ -14,8 +14,7 @@
 //!
 //! * A lease only overwrites another lease's file if both are for the same worker in the same cluster, in which case
 //!   the older one has ended.
-//! * Release 0.1.0 reads these files and rejects unknown fields, so extra information is encoded elsewhere. The secret
-//!   identifies the cluster, and the file mode shows whether a running command will return the worker.
+//! * Earlier releases read these files and reject unknown fields, so `shell_leases.rs` records who holds a lease.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,17 +32,10 @@ use crate::names;
 use crate::output::streams;
 use crate::state::atomic_file;
 
-/// The permissions of a lease file whose worker the user will return with a later command.
-const USER_HELD_FILE_MODE: u32 = 0o600;
-/// The permissions of a lease file whose worker a running command, such as `remuda run`, will return itself.
-const COMMAND_HELD_FILE_MODE: u32 = 0o400;
-/// The file permissions that mark a lease file as held by `remuda acquire -- CMD` for a lease-only worker (one that
-/// runs no commands, such as a database). CMD uses such a worker directly, so only that `remuda acquire` can stop the
-/// work on it.
-const LOCAL_COMMAND_FILE_MODE: u32 = 0o500;
+const FILE_MODE: u32 = 0o600;
 /// How long a job's lease file is kept after the job starts: the largest `lease.max`, plus the day for which the host
 /// keeps the output.
-const ARCHIVE_RETENTION: Duration = Duration::from_secs(31 * 24 * 3_600);
+pub(super) const ARCHIVE_RETENTION: Duration = Duration::from_secs(31 * 24 * 3_600);
 
 /// The JSON contents of a lease file.
 #[derive(Debug, Serialize, Deserialize)]
@@ -149,27 +141,20 @@ fn create_directory(directory: &Path) -> std::io::Result<()> {
 pub(crate) fn write(path: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     match path {
         Some(path) if files::is_stream(path) => streams::print_line(&serialize_lease(key)?)?,
-        Some(path) => {
-            write_with_mode(&atomic_file::resolve_target(path)?, key, USER_HELD_FILE_MODE, Durability::Content)?
-        }
-        None => return store_in_default_file(&default_directory()?, key, USER_HELD_FILE_MODE, Durability::Content),
+        Some(path) => write_file(&atomic_file::resolve_target(path)?, key, Durability::Content)?,
+        None => return store_in_default_file(&default_directory()?, key, Durability::Content),
     }
     Ok(path.map(Path::to_owned).unwrap_or_default())
 }
 
-fn write_with_mode(path: &Path, key: &LeaseKey, mode: u32, durability: Durability) -> Result<(), Failure> {
+fn write_file(path: &Path, key: &LeaseKey, durability: Durability) -> Result<(), Failure> {
     create_directory(folder_of(path)).map_err(|e| Failure::other(format!("cannot write {}: {e}", path.display())))?;
-    atomic_file::write(path, &format!("{}\n", serialize_lease(key)?), mode, durability)
+    atomic_file::write(path, &format!("{}\n", serialize_lease(key)?), FILE_MODE, durability)
 }
 
 /// Writes a lease to the worker's default file. If that file holds a lease from another cluster, it is first moved to
 /// another name.
-fn store_in_default_file(
-    directory: &Path,
-    key: &LeaseKey,
-    mode: u32,
-    durability: Durability,
-) -> Result<PathBuf, Failure> {
+fn store_in_default_file(directory: &Path, key: &LeaseKey, durability: Durability) -> Result<PathBuf, Failure> {
     let path = directory.join(default_file_name(&key.worker));
     if let Ok(other) = read(&path)
         && (other.worker != key.worker || !other.secret.is_same_cluster(&key.secret))
@@ -179,7 +164,7 @@ fn store_in_default_file(
         // is freed when it expires.
         let _ = fs::hard_link(&path, &aside).or_else(|_| fs::rename(&path, &aside));
     }
-    write_with_mode(&path, key, mode, durability)?;
+    write_file(&path, key, durability)?;
     Ok(path)
 }
 
@@ -199,16 +184,7 @@ impl LeaseFileGuard {
     /// Writes the lease file. Returns `None` if that fails, which is harmless because this process does not need the
     /// file.
     pub(crate) fn new(key: &LeaseKey) -> Option<Self> {
-        Self::with_mode(key, COMMAND_HELD_FILE_MODE)
-    }
-
-    /// Writes the lease file of `remuda acquire -- CMD`, like [`Self::new`].
-    pub(crate) fn for_local_command(key: &LeaseKey, is_lease_only: bool) -> Option<Self> {
-        Self::with_mode(key, if is_lease_only { LOCAL_COMMAND_FILE_MODE } else { COMMAND_HELD_FILE_MODE })
-    }
-
-    fn with_mode(key: &LeaseKey, mode: u32) -> Option<Self> {
-        let path = store_in_default_file(&default_directory().ok()?, key, mode, Durability::Nothing).ok()?;
+        let path = store_in_default_file(&default_directory().ok()?, key, Durability::Nothing).ok()?;
         Some(Self { path, key: key.clone() })
     }
 }
@@ -217,12 +193,6 @@ impl Drop for LeaseFileGuard {
     fn drop(&mut self) {
         remove_or_archive(&self.path, &self.key);
     }
-}
-
-/// Returns `true` if `remuda acquire -- CMD` wrote the lease file at `path` for a lease-only worker (one that runs no
-/// commands, such as a database). CMD may still be using that worker.
-pub(crate) fn is_used_by_local_command(path: &Path) -> bool {
-    file_mode(path).is_some_and(|mode| mode & 0o700 == LOCAL_COMMAND_FILE_MODE)
 }
 
 fn serialize_lease(key: &LeaseKey) -> Result<String, Failure> {
@@ -245,7 +215,7 @@ pub(crate) fn read_for_worker(path: &Path, worker: Option<&str>) -> Result<Lease
 }
 
 /// Returns `true` if `name`, which may be a full name or a bare ID, refers to `worker`.
-fn name_refers_to_worker(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
+pub(crate) fn name_refers_to_worker(name: &str, worker: &WorkerId) -> Result<bool, Failure> {
     Ok(name == worker.bare() || names::parse_qualified_worker(name)?.as_ref() == Some(worker))
 }
 
@@ -254,8 +224,6 @@ fn name_refers_to_worker(name: &str, worker: &WorkerId) -> Result<bool, Failure>
 pub(crate) struct StoredLease {
     pub(crate) path: PathBuf,
     pub(crate) key: LeaseKey,
-    /// Whether a running command, such as `remuda run`, will return the worker itself.
-    pub(crate) is_running: bool,
 }
 
 /// Lists the leases in the default directory, optionally only those for `worker`. Some may have ended long ago.
@@ -282,8 +250,7 @@ pub(crate) fn list_stored_leases(worker: Option<&str>) -> Result<Vec<StoredLease
             && found.iter().all(|one| one.key != key)
         {
             warn_if_readable_by_others(&path);
-            let is_running = file_mode(&path).is_some_and(|mode| mode & 0o200 == 0);
-            found.push(StoredLease { path, key, is_running });
+            found.push(StoredLease { path, key });
         }
     }
 
@@ -426,9 +393,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let here = key("a");
         let there = key("b");
-        let store = |key: &LeaseKey| {
-            store_in_default_file(directory.path(), key, USER_HELD_FILE_MODE, Durability::Nothing).unwrap()
-        };
+        let store = |key: &LeaseKey| store_in_default_file(directory.path(), key, Durability::Nothing).unwrap();
         let count = || fs::read_dir(directory.path()).unwrap().count();
         let path = store(&here);
         assert_eq!(path, store(&there), "the newest lease must use the path that scripts expect");
@@ -444,7 +409,7 @@ mod tests {
         let path = directory.path().join("ci.w-1.json");
         let own = key("a");
         for (stored, stays) in [(own.clone(), false), (key("a"), true)] {
-            write_with_mode(&path, &stored, COMMAND_HELD_FILE_MODE, Durability::Nothing).unwrap();
+            write_file(&path, &stored, Durability::Nothing).unwrap();
             drop(LeaseFileGuard { path: path.clone(), key: own.clone() });
             assert_eq!(path.exists(), stays);
         }

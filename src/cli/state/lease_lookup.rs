@@ -1,10 +1,5 @@
-//! Decides which lease a command refers to: the one in the given file, the one for the given worker, or else the only
-//! one held.
-//!
-//! ```text
-//!   lease files ──match the name──> belong to the target cluster ──one───> use it
-//!                                                                └─more──> still active ──one──> use it
-//! ```
+//! Finds the lease that a command refers to: the one in the given file, or else one that the command's shell has asked
+//! for (see `shell_leases.rs`). If that leaves none or several, the command fails with the candidates.
 //!
 //! Workers in two clusters may have the same name, and `exec` connects directly to the agent recorded in the file. Only
 //! leases of the target cluster are therefore considered. Any replica can report its cluster's ID, even without a
@@ -15,15 +10,15 @@ use std::time::Duration;
 
 use remuda_client::{CallOptions, Client, Error, LeaseKey, Outcome};
 use remuda_wire::reasons;
-use remuda_wire::v1::{
-    Consistency, GetJobRequest, GetLeaseRequest, GetWorkerRequest, ListEndedJobsRequest, ReadOptions, job,
-};
+use remuda_wire::v1::{Consistency, GetLeaseRequest, GetWorkerRequest, ReadOptions};
 use tonic::Code;
 
+use crate::commands::acquire::inherited_lease_file;
 use crate::error::Failure;
 use crate::output::formatting;
 use crate::output::streams::print_note;
 use crate::state::lease_file::{self, StoredLease};
+use crate::state::shell_leases::{self, Holder};
 
 /// The timeout for checking that an explicitly given lease file belongs to the target cluster. If the check times out,
 /// the file is used anyway.
@@ -34,13 +29,15 @@ const RENEW_OR_RETURN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for looking up an epoch that may have been rounded. It allows for a change of leader.
 const EXACT_EPOCH_TIMEOUT: Duration = Duration::from_secs(3);
 
+const MAX_LISTED_LEASES: usize = 8;
+
 /// The purpose for which a lease is looked up, which determines the leases that are considered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseLookupPurpose {
     /// Running a command or copying files alongside the job, without ending the lease.
     Work,
-    /// The lease is needed to renew it or to give its worker back. Leases of running commands such as `remuda run` are
-    /// skipped, because those commands give their workers back themselves.
+    /// The lease is needed to renew it or to give its worker back. The lease of a running command such as
+    /// `remuda run` must be named, because that command gives its worker back itself.
     Holder,
 }
 
@@ -55,55 +52,102 @@ impl LeaseLookupPurpose {
     }
 }
 
-/// Finds the lease that a command refers to, and returns it with the path of its file.
+/// The lease that a command refers to.
+pub(crate) struct FoundLease {
+    pub(crate) path: PathBuf,
+    pub(crate) key: LeaseKey,
+    /// Whether this process acts for the lease's holder. Otherwise another command, such as `remuda run`, holds it.
+    pub(crate) is_holder: bool,
+}
+
+/// Finds the lease that a command refers to.
 pub(crate) async fn find_lease(
     client: &Client,
     file: Option<&Path>,
     worker: Option<&str>,
     purpose: LeaseLookupPurpose,
-) -> Result<(PathBuf, LeaseKey), Failure> {
+) -> Result<FoundLease, Failure> {
     if let Some(path) = file {
-        let mut key = lease_file::read_for_worker(path, worker)?;
+        let mut key = read_own_file(path, worker)?;
         if lease_file::may_be_rounded(key.epoch) {
             key.epoch = find_exact_epoch(client, &key).await.unwrap_or(key.epoch);
         }
 
         return match belongs_to_cluster(client, &key, CallOptions::within(EXPLICIT_FILE_CHECK_TIMEOUT)).await {
             Ok(false) => Err(lease_not_in_cluster_error(path, &key)),
-            Ok(true) | Err(_) => Ok((path.to_owned(), key)),
+            Ok(true) | Err(_) => Ok(FoundLease { path: path.to_owned(), key, is_holder: true }),
         };
     }
 
-    let mut stored = lease_file::list_stored_leases(worker)?;
-    stored.retain(|candidate| worker.is_some() || purpose == LeaseLookupPurpose::Work || !candidate.is_running);
+    let (mut own, others) = partition_stored_leases(worker)?;
+    if worker.is_none() {
+        let mut acquires = shell_leases::of_this_shell();
+        acquires.retain(|request| request.holder == Holder::Shell);
+        if acquires.first().is_some_and(|last| last.leases.is_empty()) && !own.is_empty() {
+            let names = describe_leases(own.iter().map(|lease| &lease.key));
+            return Err(Failure::usage(format!("this shell's last acquire got no worker, so name one: {names}")));
+        }
+        // The job of a running command must not stand in for a lease that has ended.
+        if purpose == LeaseLookupPurpose::Holder || acquires.iter().any(|it| it.unreleased().next().is_some()) {
+            own.retain(|lease| lease.is_holder);
+        }
+    }
+
     let mut candidates = Vec::new();
     let mut elsewhere = None;
-    for candidate in stored {
-        match belongs_to_cluster(client, &candidate.key, purpose.timeouts()).await {
-            Ok(true) => candidates.push(candidate),
-            Ok(false) => elsewhere = Some(lease_not_in_cluster_error(&candidate.path, &candidate.key)),
-            Err(error) => return Err(unverified_lease_error(&candidate, &error)),
+    for lease in own {
+        match belongs_to_cluster(client, &lease.key, purpose.timeouts()).await {
+            Ok(true) => candidates.push(lease),
+            Ok(false) => elsewhere = Some(lease_not_in_cluster_error(&lease.path, &lease.key)),
+            Err(error) => return Err(unverified_lease_error(&lease, &error)),
         }
     }
 
     if candidates.len() > 1 {
-        candidates = retain_active_leases(client, candidates).await;
+        let names = describe_leases(candidates.iter().map(|lease| &lease.key));
+        let how = if worker.is_some() { " as POOL/WORKER" } else { "" };
+        return Err(Failure::usage(format!("this shell holds several workers, so name one{how}: {names}")));
     }
+    let missing = || elsewhere.filter(|_| worker.is_some()).unwrap_or_else(|| no_lease_error(worker, &others, purpose));
+    candidates.pop().ok_or_else(missing)
+}
 
-    match (candidates.len(), worker) {
-        (1, _) => Ok(candidates
-            .pop()
-            .map(|candidate| (candidate.path, candidate.key))
-            .expect("the list has exactly one candidate")),
-        (0, Some(worker)) => Err(elsewhere.unwrap_or_else(|| no_lease_for_worker_error(worker, purpose))),
-        (0, None) => Err(no_lease_held_error()),
-        (_, Some(worker)) => {
-            Err(Failure::usage(format!("several pools have a worker {worker}; name it as POOL/WORKER")))
-        }
-        (_, None) => {
-            Err(Failure::usage(format!("you hold several workers, so name one: {}", format_worker_names(&candidates))))
+/// Reads a lease file. Fails if this shell has asked for a lease in that file, and the file has another one.
+pub(crate) fn read_own_file(path: &Path, worker: Option<&str>) -> Result<LeaseKey, Failure> {
+    let key = lease_file::read_for_worker(path, worker)?;
+    let mut requests = shell_leases::of_this_shell();
+    requests.retain(|request| request.holder == Holder::of_file(path));
+
+    let is_open = requests.first().is_some_and(|last| last.leases.is_empty() || last.unreleased().next().is_some());
+    let mut epochs = requests.iter().flat_map(|request| &request.leases).map(|(_, epoch)| *epoch);
+    if is_open
+        && !remuda_daemon::files::is_stream(path)
+        && !epochs.any(|it| lease_file::is_same_or_rounded(key.epoch, it))
+    {
+        let lease = describe_leases([&key].into_iter());
+        return Err(Failure::usage(format!(
+            "{} holds the lease of {lease}, which is not the one that this shell has asked for; to use it \
+             anyway, name the job",
+            path.display()
+        )));
+    }
+    Ok(key)
+}
+
+/// Returns the stored leases that this shell has asked for, and the user's other ones.
+pub(crate) fn partition_stored_leases(worker: Option<&str>) -> Result<(Vec<FoundLease>, Vec<LeaseKey>), Failure> {
+    let requests = shell_leases::of_this_shell();
+    let (mut own, mut others) = (Vec::new(), Vec::new());
+    for StoredLease { path, key } in lease_file::list_stored_leases(worker)? {
+        let recorded = || requests.iter().find(|request| request.contains(&key)).map(|it| it.holder == Holder::Shell);
+        // A script under `remuda acquire -- CMD` that has asked for its own worker must name the enclosing ones.
+        let inherited = inherited_lease_file(&key).filter(|_| worker.is_some() || requests.is_empty());
+        match inherited.map(|_| true).or_else(recorded) {
+            Some(is_holder) => own.push(FoundLease { path, key, is_holder }),
+            None => others.push(key),
         }
     }
+    Ok((own, others))
 }
 
 /// Returns the true epoch of a lease whose file has passed through a JSON tool that rounds large numbers. Returns
@@ -164,24 +208,6 @@ fn is_same_lease(key: &LeaseKey, lease: &remuda_wire::v1::Lease) -> bool {
     lease.epoch == key.epoch && lease.job_id == key.job.as_str()
 }
 
-/// Filters out the leases that the cluster reports as ended, and removes their files. Killed commands leave such files
-/// behind.
-async fn retain_active_leases(client: &Client, leases: Vec<StoredLease>) -> Vec<StoredLease> {
-    let mut held = Vec::new();
-    for candidate in leases {
-        let ended = match client.lease(&candidate.key.worker).await {
-            Ok(lease) => !is_same_lease(&candidate.key, &lease),
-            Err(error) => error.is(reasons::LEASE_NOT_FOUND.name) || error.is(reasons::WORKER_NOT_FOUND.name),
-        };
-        if ended {
-            remove_file_unless_awaited(client, &candidate.path, &candidate.key).await;
-        } else {
-            held.push(candidate);
-        }
-    }
-    held
-}
-
 /// Removes the file of an ended lease, unless the worker's cleaning is waiting for the holder to return it.
 pub(crate) async fn remove_file_unless_awaited(client: &Client, path: &Path, key: &LeaseKey) {
     let request = GetWorkerRequest { name: key.worker.to_string(), ..Default::default() };
@@ -193,45 +219,9 @@ pub(crate) async fn remove_file_unless_awaited(client: &Client, path: &Path, key
     }
 }
 
-/// Returns `true` if a stored lease was returned, and its worker has since been leased again under the same job id.
-/// Returns `false` if the cluster does not let the caller find out.
-pub(crate) async fn is_superseded(client: &Client, stored: &StoredLease) -> Result<bool, Failure> {
-    let key = &stored.key;
-    let timeouts = LeaseLookupPurpose::Holder.timeouts();
-    let tolerate_refusal = |error: Error| match error.code() {
-        Code::NotFound
-        | Code::Unauthenticated
-        | Code::PermissionDenied
-        | Code::Unimplemented
-        | Code::FailedPrecondition => Ok(()),
-        _ => Err(unverified_lease_error(stored, &error)),
-    };
-
-    // The holder of a lease that expired or was stopped may still return it, and must not end the later job.
-    let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
-    match client.request_with(timeouts.clone(), request).await.map(|response| response.answer.job) {
-        Ok(Some(job)) if matches!(job.state(), job::State::Succeeded | job::State::Failed) => {}
-        Ok(_) => return Ok(false),
-        Err(error) => return tolerate_refusal(error).map(|()| false),
-    }
-
-    let request = GetLeaseRequest { worker: key.worker.to_string(), read: None };
-    match client.request_with(timeouts, request).await.map(|response| response.answer.lease) {
-        Ok(Some(lease)) if lease.job_id == key.job.as_str() => return Ok(lease.epoch > key.epoch),
-        Ok(_) => {}
-        Err(error) => tolerate_refusal(error)?,
-    }
-
-    let request =
-        ListEndedJobsRequest { parent: key.worker.to_string(), job_id: key.job.to_string(), ..Default::default() };
-    match client.list(request).await {
-        Ok(ended) => Ok(ended.jobs.iter().any(|job| job.epoch > key.epoch)),
-        Err(error) => tolerate_refusal(error).map(|()| false),
-    }
-}
-
-fn format_worker_names(leases: &[StoredLease]) -> String {
-    leases.iter().map(|candidate| formatting::short_name(candidate.key.worker.as_str())).collect::<Vec<_>>().join(", ")
+fn describe_leases<'a>(keys: impl Iterator<Item = &'a LeaseKey>) -> String {
+    let names = keys.map(|key| format!("{} (job {})", formatting::short_name(key.worker.as_str()), key.job));
+    formatting::join_names_with_limit(names, MAX_LISTED_LEASES)
 }
 
 /// Returns the error for a lease that the target cluster does not have.
@@ -246,7 +236,7 @@ fn lease_not_in_cluster_error(path: &Path, key: &LeaseKey) -> Failure {
 }
 
 /// Returns the error for a lease whose cluster could not be verified.
-fn unverified_lease_error(lease: &StoredLease, error: &Error) -> Failure {
+fn unverified_lease_error(lease: &FoundLease, error: &Error) -> Failure {
     let message = format!(
         "cannot verify that the lease in {} belongs to this cluster ({}); pass the file with --lease-file to use it \
          anyway",
@@ -256,22 +246,24 @@ fn unverified_lease_error(lease: &StoredLease, error: &Error) -> Failure {
     Error::local(error.reason(), error.code(), Outcome::Absent, message).into()
 }
 
-fn no_lease_for_worker_error(worker: &str, purpose: LeaseLookupPurpose) -> Failure {
-    let why = missing_file_hint("only the user who leased the worker with `remuda run` or `remuda acquire` has one");
-    let alternative = match purpose {
-        LeaseLookupPurpose::Work => "",
-        LeaseLookupPurpose::Holder => ". Without it, pass --job with the name that `remuda jobs` shows",
+/// Returns the error for a shell that holds no lease, or none of `worker`. `others` are the leases of other shells.
+fn no_lease_error(worker: Option<&str>, others: &[LeaseKey], purpose: LeaseLookupPurpose) -> Failure {
+    let problem = match worker {
+        Some(worker) => format!("this shell holds no lease of {worker}"),
+        None => "this shell holds no worker in this cluster".to_owned(),
     };
-    Failure::NotFound(format!("no lease file for {worker}: {why}{alternative}"))
-}
+    let remedy = match purpose {
+        LeaseLookupPurpose::Work => "give the job's name",
+        LeaseLookupPurpose::Holder => "give the worker and --job",
+    };
 
-fn no_lease_held_error() -> Failure {
-    let why = missing_file_hint("run `remuda acquire` to lease one");
-    Failure::NotFound(format!("you hold no worker in this cluster: {why}"))
-}
-
-/// Returns a hint for a missing lease file: the error if the lease directory is not writable, and otherwise
-/// `default_hint`.
-fn missing_file_hint(default_hint: &str) -> String {
-    lease_file::lease_directory_write_error().unwrap_or_else(|| default_hint.to_owned())
+    let hint = match lease_file::lease_directory_write_error() {
+        Some(error) => error,
+        None if !others.is_empty() => {
+            format!("to use another shell's lease, {remedy}, or use --lease-file: {}", describe_leases(others.iter()))
+        }
+        None if worker.is_some() => format!("{remedy}, which `remuda jobs` shows"),
+        None => "run `remuda acquire` to lease one".to_owned(),
+    };
+    Failure::NotFound(format!("{problem}: {hint}"))
 }

@@ -1,24 +1,17 @@
 //! Returns a worker by its name and its job's id, for callers that do not have the lease's secret.
 //!
-//! The lease's epoch is looked up once and sent with every attempt, so that a delayed attempt cannot end a later lease
-//! with the same job id.
+//! A client that holds the lease, or that is part of its job, sends the lease's epoch. Any other leaves it to the
+//! cluster to refuse a job id that could mean several leases.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use remuda_wire::v1::{self, JobOutcome};
-use tonic::Code;
 
-use super::{STALE_LEASE_REASONS, WorkerReturnError, commit_unknown_error, limits};
+use super::{STALE_LEASE_REASONS, WorkerReturnError, commit_unknown_error, enclosing_lease, limits};
 use crate::client::Client;
 use crate::error::{Error, Outcome};
 use crate::name::{JobId, WorkerId};
 use crate::retry::CallOptions;
-
-/// How long a reused job id stays ambiguous after the earlier job has ended. During this time, a call without an epoch
-/// could mean either job. The cluster uses the same window.
-const REUSED_ID_WINDOW: Duration = Duration::from_secs(3_600);
-/// The timeout for finding an earlier job with the same id. It is short, because only a warning depends on it.
-const REUSED_ID_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of [`Client::return_worker_by_job`].
 ///
@@ -57,15 +50,16 @@ impl ReturnOptions {
         Self { exit_code: status.into(), ..self }
     }
 
-    /// Makes the call end only the lease with this epoch (fencing token). Otherwise it applies to the worker's latest
-    /// job with the given id. Set this if you reuse job ids and your call may be late or repeated.
+    /// Makes the call end only the lease with this epoch (fencing token). Without it, the call fails with
+    /// `EPOCH_NEEDED` if the worker has had several jobs with the id within an hour, unless this client holds the
+    /// lease.
     pub fn epoch(self, epoch: impl Into<Option<u64>>) -> Self {
         Self { epoch: epoch.into(), ..self }
     }
 
     /// Pass `true` to confirm that nothing uses the worker any more. This matters for a lease-only worker (one that
     /// runs no commands, such as a database). Without the confirmation, its cleaning waits until the lease holder has
-    /// given it back too, or has had time to stop.
+    /// given it back too, or has had time to stop. A client that holds the lease always confirms.
     pub fn work_stopped(self, work_stopped: bool) -> Self {
         Self { work_stopped, ..self }
     }
@@ -113,18 +107,20 @@ impl Client {
         job: &JobId,
         options: ReturnOptions,
     ) -> Result<ReturnedWorker, WorkerReturnError> {
-        let epoch = match options.epoch {
-            None | Some(0) => self.find_latest_epoch(worker, job).await.map_err(WorkerReturnError::Refused)?,
-            Some(epoch) => epoch,
+        let held = self.inner.leases.find(worker, job).map(|held| held.key.epoch);
+        let is_enclosing = |(name, _): &(String, u64)| {
+            name == worker.as_str() && std::env::var("REMUDA_JOB").is_ok_and(|it| it == job.as_str())
         };
+        let enclosing = || enclosing_lease().filter(is_enclosing).map(|(_, epoch)| epoch);
+        let epoch = options.epoch.filter(|epoch| *epoch != 0).or(held).or_else(enclosing);
 
         let request = v1::ReturnWorkerToPoolRequest {
             worker: worker.to_string(),
             job_id: job.to_string(),
             outcome: options.outcome.into(),
             exit_code: options.exit_code,
-            epoch,
-            work_stopped: options.work_stopped,
+            epoch: epoch.unwrap_or(0),
+            work_stopped: options.work_stopped || (held.is_some() && held == epoch),
             wait: None,
             actor: self.holder.to_string(),
         };
@@ -138,44 +134,6 @@ impl Client {
             None => None,
         };
         Ok(ReturnedWorker { return_name, epoch, already_returned, finished })
-    }
-
-    /// Warns if the worker recently had an earlier job with the same id. The caller may have meant to return that job's
-    /// lease instead of the lease `epoch`.
-    #[doc(hidden)]
-    pub async fn warn_if_job_id_is_reused(&self, worker: &WorkerId, job: &JobId, epoch: u64) {
-        let request = v1::ListEndedJobsRequest {
-            parent: worker.to_string(),
-            job_id: job.to_string(),
-            page_size: 1,
-            ..Default::default()
-        };
-        let Ok(listed) = self.request_with(CallOptions::once(REUSED_ID_LOOKUP_TIMEOUT), request).await else { return };
-
-        let age = |ended: &v1::Job| SystemTime::try_from(ended.ended_at?).ok()?.elapsed().ok();
-        let is_candidate = |ended: &v1::Job| ended.epoch < epoch && age(ended).is_none_or(|age| age < REUSED_ID_WINDOW);
-        if listed.answer.jobs.iter().any(is_candidate) {
-            (self.warn)(&format!(
-                "{worker} recently had another job named {job}; returning the latest, whose epoch is {epoch}. Pass \
-                 the epoch, so that a repeated call cannot end a later job"
-            ));
-        }
-    }
-
-    /// Returns the epoch of the worker's latest job with this id, or zero if the cluster lists none.
-    async fn find_latest_epoch(&self, worker: &WorkerId, job: &JobId) -> Result<u64, Error> {
-        match self.lease(worker).await {
-            Ok(lease) if lease.job_id == job.as_str() => {
-                self.warn_if_job_id_is_reused(worker, job, lease.epoch).await;
-                return Ok(lease.epoch);
-            }
-            Err(error) if error.code() != Code::NotFound => return Err(error),
-            Ok(_) | Err(_) => {}
-        }
-
-        let request =
-            v1::ListEndedJobsRequest { parent: worker.to_string(), job_id: job.to_string(), ..Default::default() };
-        Ok(self.list(request).await?.jobs.first().map_or(0, |ended| ended.epoch))
     }
 }
 

@@ -74,7 +74,8 @@ impl Entry<'_> {
             || deferred.is_some_and(|it| it.outcome == JobOutcome::Failure);
         let outcome = if has_failed { JobOutcome::Failure } else { JobOutcome::Success };
         let outcome = Some(self.outcome_with_exit_code(id, outcome, exit_code));
-        let details = LeaseEndDetails { outcome, exit_code, ..LeaseEndDetails::by_holder() };
+        let holder_stopped = !self.has_local_command(self.worker(id)?);
+        let details = LeaseEndDetails { outcome, exit_code, holder_stopped, audit: None };
         let return_id = self.end_lease(id, Cause::Returned, details);
         Ok(Outcome::ReturnBegun { worker: id.clone(), return_id })
     }
@@ -144,8 +145,16 @@ impl Entry<'_> {
             return;
         };
 
-        self.state.change_worker(id, |worker| worker.edit_extensions(|fields| fields.entered = None));
-        end.holder_stopped = true;
+        let worker = self.state.workers.get(id).expect("the worker has an entered job");
+        let promised = self.promised_expiry(worker).expect("an entered job has a lease");
+        end.holder_stopped |= !self.has_local_command(worker);
+        self.state.change_worker(id, |worker| {
+            worker.edit_extensions(|fields| fields.entered = None);
+            if let WorkerState::Busy(lease) = &mut worker.state {
+                lease.deadline = promised;
+            }
+        });
+
         if let Some(declared) = job.deferred.and_then(|deferred| deferred.outcome.declares()) {
             end.outcome = Some(end.outcome.unwrap_or(JobOutcome::Failure).and(Some(declared)));
         }

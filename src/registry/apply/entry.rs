@@ -171,6 +171,9 @@ impl<'a> Entry<'a> {
                 worker.token = lease.epoch;
             }
             let left = std::mem::replace(&mut worker.state, to);
+            if kind != StateKind::Cleaning && worker.extensions().stopping_job.is_some() {
+                worker.edit_extensions(|fields| fields.stopping_job = None);
+            }
             if has_records {
                 worker.update_obligations_for_state();
             } else if kind == StateKind::Maintenance && detail.audit.is_some() {

@@ -3,7 +3,8 @@
 //!
 //! Such a worker stands for a resource, such as a database, that its holder uses directly, so the agent cannot stop
 //! that holder. The worker is therefore cleaned only when everyone who may be using the resource has confirmed that it
-//! stopped, has passed the last deadline that it was promised, or was declared stopped by an operator.
+//! stopped, has passed the last deadline that it was promised, or was declared stopped by an operator. The same
+//! goes for any worker whose lease is held for a command on the holder's own machine.
 //!
 //! Every lease ends in `end_lease`, which records the holder here unless the command carries its confirmation. Every
 //! cleaning run takes its start time from [`Entry::earliest_cleaning_time`], and no report is accepted before that. Two
@@ -25,7 +26,7 @@ use crate::id::{Token, WorkerId};
 use crate::limits;
 use crate::model::agent::Agent;
 use crate::model::handover::FormerHolder;
-use crate::model::lease::{JobOutcome, Lease};
+use crate::model::lease::{JobOutcome, LOCAL_COMMAND_LABEL, Lease};
 use crate::model::worker::{AuditInfo, Cause, StateKind, Worker};
 use crate::scheduling::selector::{Labels, labels_to_arc};
 use crate::time::{LogTime, Millis};
@@ -38,6 +39,12 @@ impl Entry<'_> {
     pub(super) fn needs_handover(&self, worker: &Worker) -> bool {
         self.state.feature_level() >= limits::HANDOVER_LEVEL
             && self.state.agents.get(&worker.agent).is_some_and(Agent::is_lease_only)
+    }
+
+    /// Returns `true` if the holder of the worker's lease runs a command that only the holder can stop.
+    pub(super) fn has_local_command(&self, worker: &Worker) -> bool {
+        worker.lease().is_some_and(|lease| lease.job_labels.contains_key(LOCAL_COMMAND_LABEL))
+            && self.has_feature_level(limits::HOLDERS_LEVEL)
     }
 
     /// Returns the earliest time at which a new cleaning run of the worker may start.
@@ -53,7 +60,7 @@ impl Entry<'_> {
     }
 
     /// Delays the cleaning of a worker whose lease is about to end, to give the holder time to stop using it. This only
-    /// applies to workers that are used directly rather than through the agent, such as databases. There is no delay if
+    /// applies if the holder works on its own machine, or uses a lease-only worker. There is no delay if
     /// `holder_stopped` is `true`.
     pub(super) fn begin_handover(&mut self, id: &WorkerId, cause: Cause, holder_stopped: bool) {
         if self.state.awaited_holder(id).is_none() {
@@ -62,7 +69,7 @@ impl Entry<'_> {
         self.apply_postponed_annotations(id);
 
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        if !self.needs_handover(worker) {
+        if !self.needs_handover(worker) && !self.has_local_command(worker) {
             return;
         }
 

@@ -88,6 +88,8 @@ impl Entry<'_> {
         // Never move the deadline back, because an earlier response promised it to the holder.
         let granted = drain_at.map_or(wanted, |at| wanted.min(at)).max(lease.deadline);
 
+        // The agent's extensions of an entered lease are no promise to its holder.
+        let is_entered = worker.extensions().entered.is_some();
         let claims = !lease.claimed;
         let agent_silent = worker.session.is_none();
         let request = lease.request.clone().filter(|request| lease.renewed_at.is_none() && !request.is_of_job());
@@ -105,9 +107,33 @@ impl Entry<'_> {
             self.emit_worker_note(id, Note::LeaseClaimed { epoch: *epoch });
         }
 
+        let granted = if is_entered { wanted } else { granted };
         let deadline = drain_at.map_or(granted, |at| granted.min(at));
         let granted = deadline.since(now);
         Ok(GrantedRenewal { worker: id.clone(), epoch: *epoch, granted, deadline, agent_silent, drain_at })
+    }
+
+    /// Gives the leases of a queued acquire their full time to live, because a replica is about to deliver them. Unlike
+    /// a renewal, this does not show that the client has received them, so it can still cancel the acquire.
+    pub(super) fn claim_grants(&mut self, leases: &[(WorkerId, Token)]) -> Result<Outcome, Refusal> {
+        self.require_feature_level(limits::HOLDERS_LEVEL)?;
+        let now = self.now();
+        for (id, epoch) in leases.iter().take(limits::COUNT_MAX as usize) {
+            let Some(worker) = self.state.workers.get(id) else { continue };
+            let unclaimed = worker.lease().filter(|it| it.epoch == *epoch && !it.claimed && !it.interrupted);
+            let Some(lease) = unclaimed else { continue };
+            let ttl = self.state.effective_lease_ttl(&id.pool, &lease.job_labels, lease.ttl);
+            let last = worker.drain.as_ref().map_or(lease.ends_by, |drain| drain.deadline.min(lease.ends_by));
+
+            let id = &self.state.intern_worker_id(id);
+            self.state.change_worker(id, |worker| {
+                if let WorkerState::Busy(lease) = &mut worker.state {
+                    (lease.deadline, lease.claimed) = (lease.deadline.max(last.min(now + ttl)), true);
+                }
+            });
+            self.emit_worker_note(id, Note::LeaseClaimed { epoch: *epoch });
+        }
+        Ok(Outcome::GrantsClaimed)
     }
 
     pub(super) fn begin_return(
@@ -216,6 +242,7 @@ impl Entry<'_> {
     /// ID of the record that tracks the cleaning.
     pub(super) fn end_lease(&mut self, id: &WorkerId, cause: Cause, mut end: LeaseEndDetails) -> Token {
         let now = self.now();
+        let is_taken_away = !end.holder_stopped;
         self.close_entered_job(id, &mut end);
         let ended_job = self.ended_job(id, cause, &end);
         self.state.index_job_ids_of_lease(id, false);
@@ -237,9 +264,18 @@ impl Entry<'_> {
         self.record_lease_usage(id, end.outcome.is_some_and(|outcome| outcome != JobOutcome::NotStarted));
         self.schedule_outcome_expiry(unclaimed.as_ref());
         // Even a lease that ends as not started is a use: `max_uses` must not rely on what the holder claims.
+        let has_records = self.has_feature_level(limits::HOLDERS_LEVEL);
+        let keeps_counting = is_taken_away && !self.spec(id).placement.sharing.limits.is_empty();
+        let has_started = ended_job.is_some() && end.outcome != Some(JobOutcome::NotStarted);
         self.state.change_worker(id, |worker| {
             worker.uses += 1;
             worker.last_used_at = now;
+            if has_records && has_started {
+                worker.edit_extensions(|fields| {
+                    fields.recent_jobs.add(job.as_str(), now);
+                    fields.stopping_job = keeps_counting.then(|| labels.clone());
+                });
+            }
         });
         if let Some(outcome) = counted {
             self.record_job_outcome(id, outcome);

@@ -286,7 +286,9 @@ impl Entry<'_> {
         let lease = worker.lease().expect("the caller has checked that the worker is Busy");
         let epoch: Token = lease.epoch;
         let interrupted: bool = lease.interrupted;
-        let deadline = lease.deadline.min(self.now() + limits::INTERRUPTED_DEADLINE_MAX);
+        // A local command runs for as long as its holder was promised the lease.
+        let shortened = lease.deadline.min(self.now() + limits::INTERRUPTED_DEADLINE_MAX);
+        let deadline = if self.has_local_command(worker) { lease.deadline } else { shortened };
         // The agent of a lease-only worker sees only an entered job. Otherwise it must not shorten the holder's time.
         let sees_job = !(self.needs_handover(worker) && self.has_feature_level(limits::SCHEDULERS_LEVEL))
             || worker.extensions().entered.is_some();

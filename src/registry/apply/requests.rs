@@ -329,6 +329,7 @@ fn is_outcome_recorded(command: &Command) -> bool {
         | Command::StopJob { .. }
         | Command::ReturnJob(_)
         | Command::ReportEnteredJob { .. }
+        | Command::ClaimGrants { .. }
         | Command::VisitJob { .. }
         | Command::AskToMakeWay { .. }
         | Command::ManageHosts { .. }
@@ -377,6 +378,7 @@ fn outcome_to_record(outcome: &Outcome) -> Option<Record> {
         | Outcome::Trimmed { .. }
         | Outcome::DigestNoted
         | Outcome::Ticked
+        | Outcome::GrantsClaimed
         | Outcome::FeatureLevelRaised { .. }
         | Outcome::AccountMade { .. }
         | Outcome::AccountRemoved { .. }

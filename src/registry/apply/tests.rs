@@ -12,6 +12,7 @@ mod edge_cases;
 mod entered_jobs;
 mod failures;
 mod handover;
+mod holders;
 mod hosts;
 mod job_ids;
 mod jobs;

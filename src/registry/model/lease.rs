@@ -18,6 +18,10 @@ use crate::id::{JobId, RequestId, SecretHash, Token};
 use crate::scheduling::selector::Labels;
 use crate::time::{LogTime, Millis, Moment};
 
+/// The job label with which an acquire says that its holder runs a command on its own machine, which the agent cannot
+/// stop. The holder stops that command before the lease could expire, and confirms that with a return.
+pub const LOCAL_COMMAND_LABEL: &str = "remuda/local-command";
+
 /// The lease of a Busy worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
@@ -41,8 +45,8 @@ pub struct Lease {
     pub ttl: Millis,
     /// The time past which the lease cannot be renewed, set by `lease.max`.
     pub ends_by: LogTime,
-    /// Whether the holder has claimed the lease. A lease granted to a queued request is unclaimed until its first
-    /// renewal.
+    /// Whether the lease is claimed. A lease granted to a queued request is unclaimed until a replica delivers it, or
+    /// until its first renewal.
     pub claimed: bool,
     /// The time of the last renewal, if any.
     pub renewed_at: Option<LogTime>,

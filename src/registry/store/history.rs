@@ -363,6 +363,14 @@ impl HistoryRows {
         old.or(surplus.or(fine).or(job_failed).or(failed).filter(|_| self.ended.len() > limit))
     }
 
+    /// Returns `true` if the history is so full that it may have deleted a job that ended at or after `since`.
+    pub(crate) fn may_lack_jobs_since(&self, since: LogTime) -> bool {
+        let [fine, job_failed, _] = self.oldest_ended_returns().map(|oldest| oldest.is_none_or(|it| it.1 >= since));
+        let is_full = |count: usize, limit: usize| count + limits::RETURNS_SLACK >= limit;
+        is_full(self.ended.len(), limits::RETURNS_MAX)
+            && (fine || (job_failed && is_full(self.failed_jobs, limits::FAILED_JOBS_KEPT)))
+    }
+
     /// Checks whether old worker returns (cleanings of workers for reuse) should be deleted from the history now. The
     /// result is `true` once their age or number is far enough over its limit to justify a log entry.
     pub(crate) fn returns_trim_due(&self, now: LogTime) -> bool {

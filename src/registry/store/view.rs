@@ -81,6 +81,13 @@ impl State {
         self.cold.job_index.find(filter, before, limit)
     }
 
+    /// Returns `true` if a job with this ID has recently ended on the worker, or if neither the worker nor the history
+    /// can rule that out. Otherwise a search of the history finds any such job.
+    pub fn may_have_reused_job_id(&self, worker: &Worker, job: &str, now: LogTime) -> bool {
+        let since = LogTime(now.0.saturating_sub(crate::limits::REUSED_ID_WINDOW.0));
+        worker.extensions().recent_jobs.contains(job, now).unwrap_or_else(|| self.cold.may_lack_jobs_since(since))
+    }
+
     /// Returns a pool, or `None` if it does not exist or is being deleted.
     pub fn pool(&self, id: &PoolId) -> Option<&Pool> {
         self.pools.get(id).filter(|pool| pool.closed.is_none())

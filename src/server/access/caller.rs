@@ -460,6 +460,9 @@ impl Caller {
                 let pool = About::Pool(&acquire.pool);
                 self.authorize(state, now, client, pool).inspect_err(|_| self.record_resource(pool))
             }
+            Command::ClaimGrants { leases } => {
+                self.authorize(state, now, client, leases.first().map_or(About::None, |(it, _)| About::Pool(&it.pool)))
+            }
             Command::CancelAcquire { request, .. } => {
                 let pool = pool_of(state, request);
                 self.authorize(state, now, client, pool.as_ref().map_or(About::None, About::Pool))

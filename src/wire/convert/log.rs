@@ -103,6 +103,14 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
         Command::EndLease { worker, epoch } | Command::ReportEnteredJob { worker, epoch, .. } => {
             v1::LogCommand { epoch: epoch.0, ..log_command_for_worker(worker) }
         }
+        Command::ClaimGrants { leases } => {
+            let part = |(worker, epoch): &(_, Token)| v1::LogPart {
+                worker: name::worker_name(worker),
+                epoch: epoch.0,
+                ..Default::default()
+            };
+            v1::LogCommand { parts: leases.iter().map(part).collect(), ..none() }
+        }
         Command::ReportProgress { runs } => {
             v1::LogCommand { parts: runs.iter().map(run_progress_to_proto).collect(), ..none() }
         }
@@ -424,6 +432,7 @@ fn success_to_proto(outcome: &Outcome) -> v1::LogResult {
         }
         Outcome::Trimmed { rows } => v1::LogResult { count: *rows, ..empty_log_result("TRIMMED") },
         Outcome::DigestNoted => empty_log_result("DIGEST_NOTED"),
+        Outcome::GrantsClaimed => empty_log_result("GRANTS_CLAIMED"),
         Outcome::Ticked => empty_log_result("TICKED"),
         Outcome::FeatureLevelRaised { level } => {
             v1::LogResult { count: *level, ..empty_log_result("FEATURE_LEVEL_RAISED") }

@@ -5,8 +5,9 @@ export RUN='remuda run --pool default --wait 30s --'
 
 # quiet COMMAND...: runs a command, and shows its output only if it fails.
 quiet() {
-  local output
-  output=$("$@" 2>&1) || { echo "$* failed: $output" && false; }
+  # A subshell would keep the lease that the command acquires.
+  local output=~/quiet-$BASHPID
+  "$@" &> "$output" || { echo "$* failed: $(< "$output")" && false; }
 }
 
 # exits STATUS TEXT COMMAND...: complains unless the command exits with this status and has the text in its stderr,

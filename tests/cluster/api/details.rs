@@ -260,8 +260,8 @@ async fn check_lease_details(cluster: &Cluster, fake_agent: &FakeAgent) -> Resul
     Ok(HeldLease { epoch: told.epoch, job: "first", secret })
 }
 
-/// Queues an acquire behind the lease `first`. Checks that it is counted as waiting, and that its lease is unclaimed
-/// until renewed.
+/// Queues an acquire behind the lease `first`. Checks that it is counted as waiting, and that its lease has its full
+/// time to live without a renewal.
 async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: HeldLease) -> Result<HeldLease> {
     let client = fake_agent.client();
     let secret = Secret::random();
@@ -302,7 +302,7 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
     );
     let answer = waiting.await??.answer;
     let told = answer.lease.context("a lease")?;
-    ensure!(answer.waited && told.unclaimed && time(told.renew_after)?.is_zero(), "{told:?}");
+    ensure!(answer.waited && !told.unclaimed && time(told.remaining)? > Duration::from_millis(TTL_MS) / 2, "{told:?}");
     let recorded = client.request(v1::GetRequestOutcomeRequest { request_id: id.into(), read: None }).await?;
     let found = (recorded.kind.as_str(), recorded.refused.as_str(), recorded.worker.as_str(), recorded.token);
     ensure!(found == ("ACQUIRE", "", WORKER, told.epoch), "{recorded:?}");
@@ -320,11 +320,10 @@ async fn check_queued_acquire(cluster: &Cluster, fake_agent: &FakeAgent, first: 
     let again = time(renewed.renew_after)?;
     ensure!(granted > longer / 2 && granted <= longer, "{renewed:?}");
     ensure!(!again.is_zero() && again <= granted / 2, "{renewed:?}");
-    ensure!(!lease(client).await?.unclaimed, "the lease is still unclaimed");
     let acquire_request_id = id.into();
     let acquire_not_after_ms = now + TTL_MS;
     let cancel = v1::CancelAcquireRequest { acquire_request_id, acquire_not_after_ms, request: None };
-    ensure!(client.write(cancel).await?.met == "HELD", "a lease that was claimed was cancelled");
+    ensure!(client.write(cancel).await?.met == "HELD", "a lease that was renewed was cancelled");
     Ok(held)
 }
 

@@ -1,54 +1,53 @@
-//! Watches the leases of `remuda acquire -- CMD` while they cannot be renewed: warns the user, and decides when CMD
-//! must stop.
+//! Keeps the command of `remuda acquire -- CMD` from running at a time when another job may have its worker.
 //!
 //! ```text
-//!   renewed ────── renewal due ── warning ────── SIGTERM ────── SIGKILL ── held_until
-//!                       └───────────────── the retry window ──────────────────┘
+//!   renewed ────── renewal due ────── (SIGTERM) ────── SIGSTOP ── held_until ────── renewed: SIGCONT
+//!                       └───────────── the retry window ──────────────┘        └─── ended:   SIGKILL
 //! ```
 //!
-//! The signals apply only with `--stop-before-expiry`, or after the cluster has denied access. Stopping takes at most
-//! the second half of the retry window, so even a short lease survives a slow renewal. All times are read from the boot
-//! clock, because leases keep expiring while this machine is suspended.
+//! The command gets SIGTERM before the expiry only with `--stop-before-expiry`, or after the cluster has denied access.
+//! That takes at most the second half of the retry window, so even a short lease survives a slow renewal. All times are
+//! read from the boot clock, because leases keep expiring while this machine is suspended.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use remuda_client::BootInstant;
+use futures_util::future::join_all;
+use remuda_client::{BootInstant, CallOptions, Client};
+use remuda_wire::v1::GetWorkerRequest;
 use tokio::time::sleep;
 
 use super::command_lease::CommandLease;
-use super::local_processes::KILL_GRACE_PERIOD;
+use super::local_processes::{KILL_GRACE_PERIOD, LocalProcesses};
 use crate::error::Failure;
-use crate::output::formatting::{format_elapsed_time, join_names_with_limit, short_name};
+use crate::output::formatting::{join_names_with_limit, short_name};
 use crate::output::streams::print_note_in_background;
 
-/// How long before a lease expires the command's processes get SIGKILL, so that they are gone in time even on a busy
-/// machine.
+/// How long before a lease expires the command's processes are suspended or killed, so that this happens in time even
+/// on a busy machine.
 const KILL_MARGIN: Duration = Duration::from_secs(2);
-/// How late a renewal may be before the user is warned. A leader election takes less.
-const WARNING_DELAY: Duration = Duration::from_secs(5);
+/// How long the cluster may take to say how long it waits for the command of a lease that has ended.
+const HANDOVER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest time between two checks of the leases. It limits how late an expiry is noticed after this machine wakes
 /// from sleep.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The maximum number of workers that one warning lists.
+/// The maximum number of workers that one message lists.
 const MAX_LISTED_WORKERS: usize = 8;
 
-/// The times at which to warn the user, and to stop the local command, while a lease cannot be renewed.
+/// The times at which to stop the local command while a lease cannot be renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Margins {
-    /// How long after the renewal was due to print a warning.
-    warn_after: Duration,
     /// How long before the expiry to send SIGTERM.
     terminate_before: Duration,
-    /// How long before the expiry to send SIGKILL.
+    /// How long before the expiry to send SIGSTOP or SIGKILL.
     kill_before: Duration,
 }
 
 impl Margins {
     fn for_retry_window(window: Duration) -> Self {
         Self {
-            warn_after: WARNING_DELAY.min(window / 4),
             terminate_before: (KILL_GRACE_PERIOD + KILL_MARGIN).min(window / 2),
             kill_before: KILL_MARGIN.min(window / 4),
         }
@@ -58,14 +57,16 @@ impl Margins {
 /// A lease that is held for a local command and monitored for late renewals.
 pub(super) struct WatchedLease<'a> {
     held: &'a CommandLease,
-    /// The times at which to warn and to stop the command. They are computed once, from the first renewal, because
+    /// The times at which to stop the command. They are computed once, from the first renewal, because
     /// later renewals grant less and less time as the lease approaches the pool's `lease.max`.
     margins: OnceLock<Margins>,
+    /// The latest time until which the cluster has promised that no other job gets the worker.
+    safe_until: Cell<Option<BootInstant>>,
 }
 
 impl<'a> WatchedLease<'a> {
     pub(super) fn new(held: &'a CommandLease) -> Self {
-        Self { held, margins: OnceLock::new() }
+        Self { held, margins: OnceLock::new(), safe_until: Cell::new(None) }
     }
 
     fn margins(&self) -> Margins {
@@ -79,13 +80,27 @@ impl<'a> WatchedLease<'a> {
         self.held.granted.remaining.and_then(|remaining| remaining.try_into().ok()).unwrap_or_default()
     }
 
-    /// Returns how much longer the lease is guaranteed to last, or zero before its first renewal.
+    /// Returns how much longer no other job can get the worker, or zero before the lease's first renewal.
     fn time_left(&self) -> Duration {
-        self.held.lease.status().held_until.map(|until| until.left(BootInstant::now())).unwrap_or_default()
+        self.safe_until.set(self.safe_until.get().max(self.held.lease.status().held_until));
+        self.safe_until.get().map(|until| until.left(BootInstant::now())).unwrap_or_default()
     }
 
-    fn is_renewal_late(&self) -> bool {
-        self.held.lease.renewal_due().after(self.margins().warn_after) <= BootInstant::now()
+    /// Returns how much longer the command may run without another renewal.
+    fn time_to_run(&self) -> Duration {
+        self.time_left().saturating_sub(self.margins().kill_before)
+    }
+
+    /// Asks the cluster how long the worker's cleaning waits for the command, now that the lease has ended.
+    async fn learn_handover_deadline(&self, client: &Client) -> Option<()> {
+        let asked_at = BootInstant::now();
+        let request = GetWorkerRequest { name: self.held.granted.worker.clone(), read: None };
+        let response = client.request_with(CallOptions::within(HANDOVER_LOOKUP_TIMEOUT), request).await.ok()?.answer;
+        let handover = response.worker?.handover.filter(|handover| handover.epoch == self.held.granted.epoch)?;
+
+        let left = Duration::from_millis(handover.deadline_ms.saturating_sub(response.header?.log_time_ms));
+        self.safe_until.set(self.safe_until.get().max(Some(asked_at.after(left))));
+        Some(())
     }
 
     fn expiry_failure(&self) -> Failure {
@@ -102,17 +117,18 @@ pub(super) struct ExpiryWatch<'a> {
 }
 
 impl<'a> ExpiryWatch<'a> {
-    /// Waits until the expiry time is known for each lease whose expiry would stop the local command. That takes one
-    /// renewal, because only a renewal tells how long a lease is guaranteed to last. Fails if a lease has no time left.
+    /// Waits until the expiry time of each lease is known. That takes one renewal, because only a renewal tells how
+    /// long a lease is guaranteed to last. Fails if a lease has no time left.
     pub(super) async fn wait_for_deadlines(&self) -> Result<(), Failure> {
-        for watched in self.enforced() {
+        for watched in &self.leases {
             let mut lease = watched.held.lease.clone();
             let renewed = async {
                 while lease.status().held_until.is_none() && lease.status().ended.is_none() {
                     lease.changed().await;
                 }
             };
-            let _ = tokio::time::timeout(watched.granted_time(), renewed).await;
+            let timeout = if self.stops_before_expiry { watched.granted_time() } else { Duration::MAX };
+            let _ = tokio::time::timeout(timeout, renewed).await;
 
             if watched.time_left().is_zero() {
                 return Err(watched.expiry_failure());
@@ -143,57 +159,56 @@ impl<'a> ExpiryWatch<'a> {
             .any(|watched| watched.time_left() <= watched.margins().terminate_before)
     }
 
-    /// Returns `true` if the command's processes must be killed now, to be gone before a lease expires.
+    /// Returns `true` if the command's processes must not run any more, because a lease may be about to expire.
     pub(super) fn must_kill(&self) -> bool {
-        self.enforced().any(|watched| watched.time_left() <= watched.margins().kill_before)
+        self.held().any(|watched| watched.time_to_run().is_zero())
     }
 
-    /// Tells the user when renewals start to fail, and when they succeed again. Never returns.
-    pub(super) async fn report_late_renewals(&self) -> Infallible {
-        let mut has_warned = false;
+    /// Gives the command the time to exit for which the cluster delays the cleaning after a lease has ended.
+    pub(super) async fn learn_handover_deadlines(&self, client: &Client) {
+        let ended = self.held().filter(|watched| watched.held.lease.status().ended.is_some());
+        join_all(ended.map(|watched| watched.learn_handover_deadline(client))).await;
+    }
+
+    /// Suspends the command whenever a lease may be about to expire, and continues it after a renewal. Never returns.
+    pub(super) async fn suspend_while_in_doubt(&self, processes: &LocalProcesses) -> Infallible {
         loop {
-            sleep(POLL_INTERVAL).await;
+            while !self.must_kill() {
+                sleep(self.held().map(WatchedLease::time_to_run).fold(POLL_INTERVAL, Duration::min)).await;
+            }
+            processes.suspend();
 
-            let is_reported = |watched: &&WatchedLease<'_>| {
-                (self.stops_before_expiry || watched.held.granted.commands_disabled)
-                    && watched.held.lease.status().ended.is_none()
-            };
-            let (late, renewed): (Vec<_>, Vec<_>) =
-                self.leases.iter().filter(is_reported).partition(|watched| watched.is_renewal_late());
+            let late = self.held().filter(|watched| watched.time_to_run().is_zero());
+            let late = late.map(|watched| short_name(&watched.held.granted.worker));
+            let workers = join_names_with_limit(late, MAX_LISTED_WORKERS);
+            let note = format!("remuda: suspending the command, because the lease of {workers} may expire");
+            print_note_in_background(note).await;
 
-            if !has_warned && !late.is_empty() {
-                has_warned = true;
-                print_note_in_background(self.describe_late_renewal(&late)).await;
-            } else if has_warned && late.is_empty() && !renewed.is_empty() {
-                has_warned = false;
-                print_note_in_background(format!("remuda: renewed the lease of {} again", list_workers(&renewed)))
+            while self.must_kill() {
+                sleep(POLL_INTERVAL).await;
+            }
+            // The time may come from the end of a lease, and is then for the command to exit.
+            if self.held().all(|watched| watched.held.lease.status().ended.is_none()) {
+                processes.resume();
+                print_note_in_background(format!("remuda: renewed the lease of {workers}; the command continues"))
                     .await;
             }
         }
     }
 
-    fn describe_late_renewal(&self, late: &[&WatchedLease<'_>]) -> String {
-        let left = format_elapsed_time(late.iter().map(|watched| watched.time_left()).min().unwrap_or_default());
-        let consequence = if self.stops_before_expiry {
-            "The command will be stopped before then"
-        } else {
-            "After that, another job may get the worker while the command still runs (see --stop-before-expiry)"
-        };
-        format!("warning: cannot renew the lease of {}, which may expire in {left}. {consequence}", list_workers(late))
+    /// Returns the leases that the command has not returned itself.
+    fn held(&self) -> impl Iterator<Item = &WatchedLease<'a>> {
+        self.leases.iter().filter(|watched| !watched.held.is_returned())
     }
 
     /// Returns the held leases before whose expiry the local command must be stopped. With `--stop-before-expiry`, that
     /// is all of them. Otherwise it is those that the user is no longer authorized to renew.
     fn enforced(&self) -> impl Iterator<Item = &WatchedLease<'a>> {
-        self.leases.iter().filter(|watched| {
+        self.held().filter(|watched| {
             let is_denied = watched.held.lease.status().ended.is_some_and(|ended| ended.is_access_denied());
-            (self.stops_before_expiry || is_denied) && !watched.held.is_returned()
+            self.stops_before_expiry || is_denied
         })
     }
-}
-
-fn list_workers(leases: &[&WatchedLease<'_>]) -> String {
-    join_names_with_limit(leases.iter().map(|watched| short_name(&watched.held.granted.worker)), MAX_LISTED_WORKERS)
 }
 
 #[cfg(test)]
@@ -201,10 +216,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warning_and_signals_fit_any_lease_in_order() {
+    fn signals_fit_any_lease_in_order() {
         for window in [400, 2_000, 20_000, 57_600_000].map(Duration::from_millis) {
-            let Margins { warn_after, terminate_before, kill_before } = Margins::for_retry_window(window);
-            let times = [warn_after, window - terminate_before, window - kill_before, window];
+            let Margins { terminate_before, kill_before } = Margins::for_retry_window(window);
+            let times = [Duration::ZERO, window - terminate_before, window - kill_before, window];
             assert!(times.is_sorted_by(|earlier, later| earlier < later), "{times:?}");
         }
     }

@@ -19,7 +19,6 @@ use remuda_wire::v1;
 use remuda_wire::variables::{PREFIX, annotation_variable, label_variable};
 
 use crate::output::streams::print_note;
-use crate::state::lease_file;
 
 /// The variable that names a lease's file.
 const LEASE_FILE_VARIABLE: &str = "REMUDA_LEASE";
@@ -53,14 +52,6 @@ pub(crate) fn inherited_lease_file(key: &LeaseKey) -> Option<PathBuf> {
             && numbered_variable(number, "EPOCH").is_some_and(|epoch| epoch == key.epoch.to_string().as_str())
     };
     inherited_files().find_map(|(number, file)| is_this_lease(number).then_some(file))
-}
-
-/// Returns `true` if this lease is older than those of an enclosing `remuda acquire -- CMD`, so that CMD cannot have
-/// acquired it.
-pub(crate) fn predates_enclosing_command(key: &LeaseKey) -> bool {
-    inherited_files()
-        .filter_map(|(_, file)| lease_file::read_for_worker(&file, None).ok())
-        .any(|own| own.secret.is_same_cluster(&key.secret) && key.epoch < own.epoch)
 }
 
 /// Returns the lease files that an enclosing `remuda acquire -- CMD` has passed to CMD, each with its lease's number.

@@ -90,13 +90,34 @@ impl LocalProcesses {
         tree.iter().filter(is_included).map(|process| process.id).collect()
     }
 
+    /// Stops the command's processes, parents first, so that no shell sees its child stop.
+    pub(super) fn suspend(&self) {
+        let mut stopped = HashSet::new();
+        // A process may start another before its signal arrives.
+        loop {
+            let new: Vec<_> = self.running(Scope::All).into_iter().filter(|id| !stopped.contains(id)).collect();
+            // The processes of other users cannot be stopped, and may never cease to start new ones.
+            if new.iter().filter(|id| send_signal(**id, Signal::STOP)).count() == 0 {
+                return;
+            }
+            stopped.extend(new);
+        }
+    }
+
+    /// Continues the command's processes, children first.
+    pub(super) fn resume(&self) {
+        for id in self.running(Scope::All).into_iter().rev() {
+            send_signal(id, Signal::CONT);
+        }
+    }
+
     /// Sends SIGTERM to the command's processes, and SIGKILL after a grace period or as soon as `must_kill` returns
     /// `true`. Returns when they have exited.
     pub(super) async fn end(&self, scope: Scope, must_kill: impl Fn() -> bool) {
         let began = Instant::now();
         let mut running = self.running(scope);
         // Only these get SIGTERM. Later ones may be cleaning up after it.
-        for id in &running {
+        for id in running.iter().filter(|_| !must_kill()) {
             send_signal(*id, Signal::TERM);
             send_signal(*id, Signal::CONT);
         }
@@ -105,7 +126,9 @@ impl LocalProcesses {
                 return print_note(format_args!("warning: cannot end the command's processes {running:?}"));
             }
             if began.elapsed() > KILL_GRACE_PERIOD || must_kill() {
-                running.iter().for_each(|id| send_signal(*id, Signal::KILL));
+                for id in &running {
+                    send_signal(*id, Signal::KILL);
+                }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             running = self.running(scope);
@@ -126,11 +149,9 @@ impl Drop for LocalProcesses {
     }
 }
 
-/// Sends a signal to a process, unless it has just exited.
-pub(super) fn send_signal(id: u32, signal: Signal) {
-    if let Some(process) = to_pid(id) {
-        let _ = kill_process(process, signal);
-    }
+/// Sends a signal to a process. Returns `false` if that has just exited, or belongs to another user.
+pub(super) fn send_signal(id: u32, signal: Signal) -> bool {
+    to_pid(id).is_some_and(|process| kill_process(process, signal).is_ok())
 }
 
 fn to_pid(id: u32) -> Option<Pid> {
@@ -171,7 +192,9 @@ pub(crate) fn run_as_watchdog() -> Option<ExitCode> {
             return Some(ExitCode::SUCCESS);
         }
 
-        running.iter().for_each(|process| send_signal(process.id, Signal::KILL));
+        for process in running {
+            send_signal(process.id, Signal::KILL);
+        }
         // The command's ID may be reused from now on.
         command = None;
         std::thread::sleep(POLL_INTERVAL);

@@ -1,16 +1,13 @@
 //! Obtains the credentials for accessing a job: its lease if this user started it on this machine, or else a visit,
 //! which is temporary, audited access granted by the cluster.
 
-use std::time::{Duration, SystemTime};
-
 use remuda_client::{Client, LeaseKey};
-use remuda_wire::reasons;
 use remuda_wire::v1::{GetJobRequest, GetTimeRequest, Job, ListWaitersRequest};
 
 use super::find::{self, JobEntry};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
-use crate::state::lease_file;
+use crate::state::{lease_file, lease_lookup, shell_leases};
 
 /// Returns the job's lease from this user's lease files, updated with the agent's current endpoint.
 pub(crate) fn find_stored_lease(job: &Job) -> Option<LeaseKey> {
@@ -34,9 +31,14 @@ pub(crate) async fn obtain_job_access_key(
 }
 
 /// Returns the credentials for running commands in the named job, or `None` if the caller cannot see a job with that
-/// name.
-pub(crate) async fn obtain_exec_access_key(client: &Client, name: &str) -> Result<Option<LeaseKey>, Failure> {
-    let found = match find::resolve_single_job(client, name).await {
+/// name. With `epoch`, no other job of that name counts.
+pub(crate) async fn obtain_exec_access_key(
+    client: &Client,
+    name: &str,
+    epoch: Option<u64>,
+) -> Result<Option<LeaseKey>, Failure> {
+    let exact = epoch.map(|epoch| format!("{name}@{epoch}"));
+    let found = match find::resolve_single_job(client, exact.as_deref().unwrap_or(name)).await {
         Err(Failure::NotFound(_)) => return Ok(None),
         found => found?,
     };
@@ -52,40 +54,47 @@ pub(crate) async fn obtain_exec_access_key(client: &Client, name: &str) -> Resul
     }
 }
 
-/// Returns the lease of the latest job that this user started on this machine in this cluster, optionally restricted to
-/// `name`.
-pub(crate) async fn latest_own_lease(client: &Client, name: Option<&str>) -> Result<Option<LeaseKey>, Failure> {
+/// Returns the lease of the latest job with this name that this user has started on this machine in this cluster.
+pub(crate) async fn latest_own_lease(client: &Client, name: &str) -> Result<Option<LeaseKey>, Failure> {
     let cluster = client.request(GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
-    let is_match =
-        |key: &LeaseKey| key.secret.is_for_cluster(&cluster) && name.is_none_or(|name| name == key.job.as_str());
+    let is_match = |key: &LeaseKey| key.secret.is_for_cluster(&cluster) && name == key.job.as_str();
     let held =
         lease_file::list_stored_leases(None).unwrap_or_default().into_iter().map(|stored| stored.key).filter(is_match);
     Ok(held.chain(lease_file::list_archived_leases().find(is_match)).max_by_key(|key| key.epoch))
 }
 
-/// Returns the unambiguous name of the job that this user last started on this machine, if that job is still waiting.
-pub(crate) async fn latest_own_job_if_waiting(client: &Client) -> Result<Option<String>, Failure> {
-    let waiters = match client.list(ListWaitersRequest { page_size: 1000, ..Default::default() }).await {
-        Err(error) if error.is(reasons::UNKNOWN_METHOD.name) || error.is(reasons::ROLE_MISSING.name) => Vec::new(),
-        queue => queue?.waiters,
-    };
-    let holder = user_at_host();
-    let own = waiters.into_iter().filter(|waiter| waiter.holder == holder);
-    let Some(waiter) = own.max_by_key(|waiter| waiter.waiter) else { return Ok(None) };
-
-    // A lease with a higher number was granted later, but may have been requested earlier.
-    if let Some(key) = latest_own_lease(client, None).await?.filter(|key| key.epoch > waiter.waiter) {
-        let queued_at = waiter.queued_at.and_then(|time| SystemTime::try_from(time).ok());
-        if request_time(client, &key).await.is_some_and(|requested_at| Some(requested_at) > queued_at) {
-            return Ok(None);
-        }
-    }
-    Ok(Some(JobEntry::Waiting(waiter).unambiguous_name()))
+/// The job that a command refers to.
+pub(crate) enum WantedJob {
+    Leased(LeaseKey),
+    /// The job must be looked up by this name, and may still be waiting.
+    Named(String),
 }
 
-/// Returns the time at which a lease was requested, or `None` if the cluster no longer knows it.
-async fn request_time(client: &Client, key: &LeaseKey) -> Option<SystemTime> {
-    let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
-    let response = client.request(request).await.ok()?;
-    SystemTime::try_from(response.job?.began_at?).ok()?.checked_sub(Duration::try_from(response.waited?).ok()?)
+/// Returns the job of the enclosing `remuda acquire -- CMD`, or else the one that this shell has asked for last.
+pub(crate) async fn find_default_job(client: &Client) -> Result<WantedJob, Failure> {
+    let missing = |why: &str| Failure::NotFound(format!("{why}; run `remuda jobs` to find a job's name"));
+    let Some(request) = shell_leases::of_this_shell().into_iter().next() else {
+        let inherited = lease_lookup::partition_stored_leases(None)?.0.into_iter().next();
+        return inherited.map(|it| WantedJob::Leased(it.key)).ok_or_else(|| missing("this shell has started no job"));
+    };
+
+    let Some((worker, epoch)) = request.leases.last().cloned() else {
+        let waiters = client.list(ListWaitersRequest { page_size: 1000, ..Default::default() }).await?.waiters;
+        let holder = user_at_host();
+        let mut own = waiters.into_iter().filter(|waiter| waiter.holder == holder && waiter.job_id == request.job);
+        let only = own.next().filter(|_| own.next().is_none());
+        let name = only.map(|waiter| WantedJob::Named(JobEntry::Waiting(waiter).unambiguous_name()));
+        return name.ok_or_else(|| missing("the last job of this shell has no worker"));
+    };
+
+    let cluster = client.request(GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
+    let held = lease_file::list_stored_leases(None).unwrap_or_default().into_iter().map(|stored| stored.key);
+    let mut stored = lease_file::find_archived_lease(epoch).into_iter().chain(held);
+    match stored.find(|key| key.epoch == epoch && key.secret.is_for_cluster(&cluster)) {
+        Some(key) => Ok(WantedJob::Leased(key)),
+        None => {
+            let job = client.request(GetJobRequest { worker, epoch, read: None }).await?.job.unwrap_or_default();
+            obtain_job_access_key(client, &job, false).await.map(WantedJob::Leased)
+        }
+    }
 }

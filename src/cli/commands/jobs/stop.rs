@@ -57,7 +57,9 @@ async fn stop_job_by_name(client: &Client, name: &str, reason: &str) -> Result<(
                 let workers = [&job].into_iter().chain(&others).map(JobEntry::location);
                 let workers = formatting::join_names_with_limit(workers, MAX_LISTED_NAMES);
                 let verb = if others.is_empty() { "is" } else { "are" };
-                let when = if running.commands_disabled { " once the holder has stopped" } else { "" };
+                let is_awaited =
+                    running.commands_disabled || running.job_labels.contains_key(remuda_wire::LOCAL_COMMAND_LABEL);
+                let when = if is_awaited { " once the holder has stopped" } else { "" };
                 format!("{} is stopped; {workers} {verb} cleaned and offered again{when}.", job.name())
             }
             JobEntry::Waiting(_) => format!("{} is no longer waiting.", job.name()),

@@ -47,27 +47,23 @@ pub(crate) struct JobReader {
 }
 
 impl JobReader {
-    /// Creates a reader for the output of the job `name`, or of the user's latest job if `name` is `None`. If `follows`
-    /// is set and the job is still queued, waits for it to get a worker. Returns `None` if it never gets one.
+    /// Creates a reader for the output of the job `name`, or of this shell's latest job if `name` is `None`. If
+    /// `follows` is set and the job is still queued, waits for it to get a worker. Returns `None` if it never gets one.
     pub(crate) async fn find(client: Client, name: Option<&str>, follows: bool) -> Result<Option<Self>, Failure> {
-        let waiting = if name.is_none() { keys::latest_own_job_if_waiting(&client).await? } else { None };
-        let name = name.or(waiting.as_deref());
+        let wanted = match name {
+            Some(name) => keys::WantedJob::Named(name.to_owned()),
+            None => keys::find_default_job(&client).await?,
+        };
+        let is_named = matches!(wanted, keys::WantedJob::Named(_));
 
-        let key = match name {
-            None => keys::latest_own_lease(&client, None).await?.ok_or_else(|| {
-                Failure::NotFound(
-                    "you have not started a job on this machine recently; run `remuda jobs` to find a job's name"
-                        .into(),
-                )
-            })?,
-            Some(name) => match find_leased_job(&client, name, follows).await {
+        let key = match wanted {
+            keys::WantedJob::Leased(key) => key,
+            keys::WantedJob::Named(name) => match find_leased_job(&client, &name, follows).await {
                 Ok(None) => return Ok(None),
                 Ok(Some(job)) => keys::obtain_job_access_key(&client, &require_output(job)?, false).await?,
                 // Fall back to our own lease files. A busy cluster forgets finished jobs early, and records none until
                 // its upgrade is finished.
-                Err(unknown @ Failure::NotFound(_)) => {
-                    keys::latest_own_lease(&client, Some(name)).await?.ok_or(unknown)?
-                }
+                Err(unknown @ Failure::NotFound(_)) => keys::latest_own_lease(&client, &name).await?.ok_or(unknown)?,
                 Err(failure) => return Err(failure),
             },
         };
@@ -80,7 +76,7 @@ impl JobReader {
             has_responded: false,
             has_read_main_command: false,
         };
-        if name.is_none() {
+        if !is_named {
             reader.job().await.map(require_output).transpose()?;
         }
         Ok(Some(reader))

@@ -17,15 +17,11 @@ fn returned(epoch: u64) -> v1::ReturnWorkerToPoolResponse {
 }
 
 #[tokio::test]
-async fn every_attempt_has_the_epoch_that_was_found_first() {
+async fn no_attempt_has_an_epoch_that_the_caller_does_not_know() {
     let replica = Replica::start().await;
-    replica.scripts.get_lease.set(|_, index| {
-        let lease = v1::Lease { job_id: "j".into(), epoch: 7 + index as u64, ..Default::default() };
-        Ok(v1::GetLeaseResponse { header: header(3), lease: Some(lease) })
-    });
-    replica.scripts.return_by_job.set(|request, index| match index {
+    replica.scripts.return_by_job.set(|_, index| match index {
         0 => Err(error(Code::Unavailable, "NO_LEADER", "unknown")),
-        _ => Ok(returned(request.epoch)),
+        _ => Ok(returned(7)),
     });
 
     let options = ReturnOptions::default().outcome(JobOutcome::Failure).exit_code(3).work_stopped(true).no_wait();
@@ -37,12 +33,27 @@ async fn every_attempt_has_the_epoch_that_was_found_first() {
         job_id: "j".into(),
         outcome: JobOutcome::Failure.into(),
         exit_code: Some(3),
-        epoch: 7,
+        epoch: 0,
         work_stopped: true,
         wait: None,
         actor: "scheduler".into(),
     };
     assert_eq!(replica.scripts.return_by_job.seen(), [expected.clone(), expected]);
+}
+
+#[tokio::test]
+async fn the_holder_sends_its_epoch_and_confirms_the_end_of_its_work() {
+    let replica = Replica::start().await;
+    replica.scripts.return_by_job.set(|request, _| Ok(returned(request.epoch)));
+    let client = Client::new([replica.url()]).unwrap();
+    let key = crate::key(WORKER);
+    let _lease = client.hold(key.clone());
+
+    for options in [ReturnOptions::default().epoch(6), ReturnOptions::default()] {
+        client.return_worker_by_job(&key.worker, &key.job, options.no_wait()).await.unwrap();
+    }
+    let sent: Vec<_> = replica.scripts.return_by_job.seen().iter().map(|it| (it.epoch, it.work_stopped)).collect();
+    assert_eq!(sent, [(6, false), (7, true)]);
 }
 
 #[tokio::test]

@@ -62,6 +62,12 @@ fn lease(epoch: u64) -> v1::AcquireWorkerResponse {
     v1::AcquireWorkerResponse { header: header(2), lease: Some(lease), ..Default::default() }
 }
 
+/// Returns the response to a queued acquire from a cluster that leaves the claim to the client.
+fn unclaimed_lease(epoch: u64) -> v1::AcquireWorkerResponse {
+    let lease = lease(epoch).lease.map(|lease| v1::Lease { unclaimed: true, ..lease });
+    v1::AcquireWorkerResponse { header: header(2), lease, waited: true, ..Default::default() }
+}
+
 fn key(worker: &str) -> LeaseKey {
     LeaseKey {
         worker: worker.parse().unwrap(),
@@ -293,7 +299,7 @@ async fn a_dropped_waiter_queues_again_under_a_new_id_and_a_grant_is_claimed() {
     let a = Replica::start().await;
     a.scripts.acquire.set(|_, call_index| match call_index {
         0 => Err(error(Code::Aborted, "WAITER_DROPPED", "absent")),
-        _ => Ok(v1::AcquireWorkerResponse { waited: true, ..lease(9) }),
+        _ => Ok(unclaimed_lease(9)),
     });
     grant_all_renewals(&a, 30);
     let client = Client::new([a.url()]).unwrap();
@@ -331,7 +337,7 @@ async fn a_dropped_acquire_is_cancelled_by_its_id() {
 #[tokio::test]
 async fn a_lease_that_was_granted_to_a_dropped_acquire_is_not_kept_alive() {
     let a = Replica::start().await;
-    a.scripts.acquire.set(|_, _| Ok(v1::AcquireWorkerResponse { waited: true, ..lease(9) }));
+    a.scripts.acquire.set(|_, _| Ok(unclaimed_lease(9)));
     a.scripts.cancel.set(|_, _| Ok(v1::CancelAcquireResponse { header: header(3), met: "HELD".into() }));
     grant_all_renewals(&a, 2);
     *a.scripts.renew_delay.lock().unwrap() = Duration::from_millis(400);
@@ -355,7 +361,12 @@ async fn a_lease_that_was_granted_to_a_dropped_acquire_is_not_kept_alive() {
 async fn abandoned_multi_acquire_stops_renewing_its_leases() {
     let a = Replica::start().await;
     a.scripts.acquire.set(|_, _| {
-        let grant = |(worker, epoch): (&str, u64)| v1::Lease { worker: worker.into(), epoch, ..Default::default() };
+        let grant = |(worker, epoch): (&str, u64)| v1::Lease {
+            worker: worker.into(),
+            epoch,
+            unclaimed: true,
+            ..Default::default()
+        };
         let leases = [(WORKER, 8), ("pools/ci/workers/w-2", 9)].map(grant).to_vec();
         Ok(v1::AcquireWorkerResponse { header: header(2), leases, waited: true, ..Default::default() })
     });

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 use crate::fake::{Replica, StreamBehavior, error_with, header};
-use crate::{grant_all_renewals, lease};
+use crate::grant_all_renewals;
 
 /// The number of concurrent calls that a test makes.
 const CALLS: usize = 300;
@@ -130,7 +130,7 @@ async fn streamed_error_matches_the_unary_error() {
 #[tokio::test]
 async fn a_lease_is_acquired_and_claimed_on_the_stream() {
     let a = Replica::start().await;
-    a.scripts.acquire.set(|_, _| Ok(v1::AcquireWorkerResponse { waited: true, ..lease(9) }));
+    a.scripts.acquire.set(|_, _| Ok(crate::unclaimed_lease(9)));
     grant_all_renewals(&a, 30);
     let client = Client::new([a.url()]).unwrap().streamed();
     let asked = Acquire::new("pools/ci", "j".parse().unwrap()).wait(std::time::Duration::from_secs(20));

@@ -280,18 +280,23 @@ class Worker:
     async def __aexit__(
         self, kind: type[BaseException] | None, raised: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Return the worker. Raise an error only if the lease was lost and no other exception is active."""
+        """Return the worker. Unless an exception is active, raise `LeaseLost` if the lease was lost or may have expired."""
         if _fork.is_forked_child() or self._is_detached:
             return
         # `sys.exit(0)` and closing a generator early raise exceptions, but are not failures.
         is_success = isinstance(raised, GeneratorExit | None) or (isinstance(raised, SystemExit) and not raised.code)
         self._has_failed = self._has_failed or not is_success
         is_first_return = self.returned is None
+        left_at = boot_time()
         try:
             await self.give_back()
         except Error as exc:
             if raised is None and isinstance(exc, LeaseLost):
                 raise
+            # A renewal may have confirmed the lease while the return was failing.
+            if raised is None and not self._lease.return_by_job and self._lease.valid_until < left_at:
+                message = f"the lease of {self.name} may have expired, and could not be returned: {exc}"
+                raise LeaseLost("LEASE_UNCONFIRMED", message, exc.code, exc.outcome) from exc
             log.warning("%s could not be returned and will be freed when its lease expires: %s", self.name, exc)
         finally:
             # Stop renewing even if the return failed or was cancelled. Otherwise the lease would last as long as this object.

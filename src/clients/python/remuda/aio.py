@@ -26,13 +26,12 @@ from remuda._cluster import DEFAULT_HOST_TIMEOUT, CallOptions, Cluster
 from remuda._endpoints import split
 from remuda._events import Events, set_start
 from remuda._image import IMAGE_LABEL, RegistryAuth, label_value, prepare_roots, root_request
-from remuda._lease import Lease
+from remuda._lease import RETURN_OPTIONS, Lease
 from remuda._lease_file import resume_lease
 from remuda._login import select_login
 from remuda._process import Process
 from remuda._proxy import Proxy
 from remuda._reach import replace_unreachable_workers, return_unused
-from remuda._return_by_job import return_by_job
 from remuda._timeouts import finish_cleanup
 from remuda._token import Token
 from remuda._variables import read_duration, read_variable
@@ -369,11 +368,11 @@ class Client:
         `success`. A negative `exit_code` stands for a signal, as in `subprocess`. A status above 255, as on Windows, is
         recorded as a failure without its number.
 
-        Without `epoch`, this returns the worker's latest job with that id. Pass the lease's epoch if job ids are reused,
-        so that a late or repeated call cannot end another job.
+        If the worker has had several jobs with that id within an hour, the call fails with EPOCH_NEEDED unless you pass the
+        lease's `epoch`, or this client holds the lease.
 
         Set `work_stopped` if you know that nothing uses the worker any more. Otherwise a lease-only worker is cleaned only
-        once its holder has returned it too, or has had time to stop.
+        once its holder has returned it too, or has had time to stop. A client that holds the lease always confirms this.
 
         `wait` is how long to wait for the cleaning and the health check. The response's `ret` is then the same record as
         from `wait_return`. Its `already_returned` is true if an earlier call or attempt had returned the worker.
@@ -381,17 +380,21 @@ class Client:
         name = _worker_name(worker)
         wait = _to_seconds("wait", wait)
         outcome = outcome or ("failure" if exit_code else "success")
+
+        own = [lease.epoch for lease in list(self._leases.values()) if (lease.worker, lease.job) == (name, job)]
+        is_enclosing = (os.environ.get("REMUDA_WORKER"), os.environ.get("REMUDA_JOB")) == (name, job)
+        epoch = epoch or max(own, default=int(os.environ.get("REMUDA_EPOCH", "0")) if is_enclosing else 0)
         request = lease_pb2.ReturnWorkerToPoolRequest(
             worker=name,
             job_id=job,
             outcome=f"JOB_OUTCOME_{outcome.upper()}",
             exit_code=128 - exit_code if exit_code and exit_code < 0 else exit_code,
             epoch=epoch,
-            work_stopped=work_stopped,
+            work_stopped=work_stopped or epoch in own,
             actor=self._holder,
         )
 
-        response = await return_by_job(self._cluster, request)
+        response = (await self._cluster.call(request, lease_pb2.ReturnWorkerToPoolResponse, RETURN_OPTIONS)).response
         if own_lease := self._leases.get((name, response.epoch)):
             own_lease.record_return_by_job(response.return_name)
 

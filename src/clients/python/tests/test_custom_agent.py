@@ -187,7 +187,7 @@ def cleaning_waits_until_the_work_has_stopped(lab):
     for confirm in (remuda.Worker.give_back, repeat_with_work_stopped, override):
         workers = [lab.run_job(name) for name in (PHONE, WINDOWS)]
         for worker in workers:
-            lab.scheduler.return_worker_to_pool(worker.name, worker.job)
+            lab.admin.return_worker_to_pool(worker.name, worker.job)
 
         run = lab.worker(WINDOWS).run.run
         until((lab.directory / f"handled-{run}").exists, 90, "the custom agent to handle its assignment")

@@ -10,14 +10,9 @@ from fake import HEADER, WORKER, Refusal, Replica
 import remuda
 from remuda import aio
 from remuda.v1.job_pb2 import Job, ListEndedJobsRequest, ListEndedJobsResponse
-from remuda.v1.lease_pb2 import GetLeaseResponse, Return, ReturnWorkerToPoolResponse
+from remuda.v1.lease_pb2 import Return, ReturnWorkerToPoolResponse
 
 RETURNED = ReturnWorkerToPoolResponse(header=HEADER, return_name=f"{WORKER}/returns/8", epoch=7)
-NOT_LEASED = Refusal("NOT_FOUND", "LEASE_NOT_FOUND")
-
-
-def leased(job, epoch):
-    return GetLeaseResponse(header=HEADER, lease={"job_id": job, "epoch": epoch})
 
 
 def test_only_the_named_job_is_returned(cluster):
@@ -44,26 +39,22 @@ def test_only_the_named_job_is_returned(cluster):
         assert client.return_worker_to_pool(second.name, job).epoch == second.epoch
 
 
-@pytest.mark.parametrize(
-    ("lease", "ended", "given", "sent"),
-    [
-        (leased("build", 7), [5], None, 7),
-        (leased("other", 7), [5], None, 5),
-        (NOT_LEASED, [5], None, 5),
-        (NOT_LEASED, [], None, 0),
-        (leased("build", 7), [5], 3, 3),
-    ],
-)
-def test_retry_keeps_the_epoch(lease, ended, given, sent):
-    replica = Replica(
-        GetLease=[lease, leased("build", 9)],
-        ListEndedJobs=[ListEndedJobsResponse(header=HEADER, jobs=[Job(epoch=epoch) for epoch in ended])],
-        ReturnWorkerToPool=[Refusal("UNAVAILABLE"), RETURNED],
-    )
+@pytest.mark.parametrize("given", [None, 3])
+def test_no_attempt_has_an_epoch_that_the_caller_does_not_know(given):
+    replica = Replica(ReturnWorkerToPool=[Refusal("UNAVAILABLE"), RETURNED])
     with replica, remuda.connect(replica.endpoint) as client:
         client.return_worker_to_pool("ci/w-1", "build", epoch=given)
     requests = replica.requests["ReturnWorkerToPool"]
-    assert {(each.worker, each.epoch, each.work_stopped) for each in requests} == {(WORKER, sent, False)}
+    assert {(each.worker, each.epoch, each.work_stopped) for each in requests} == {(WORKER, given or 0, False)}
+
+
+def test_the_holder_sends_its_epoch_and_confirms_the_end_of_its_work():
+    replica = Replica(ReturnWorkerToPool=[RETURNED])
+    with replica, remuda.connect(replica.endpoint) as client:
+        worker = client.lease("ci")
+        client.return_worker_to_pool(worker.name, worker.job)
+    (request,) = replica.requests["ReturnWorkerToPool"]
+    assert (request.epoch, request.work_stopped) == (worker.epoch, True)
 
 
 @pytest.mark.parametrize("first_response", [Refusal("UNAVAILABLE"), RETURNED])

@@ -10,6 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{AwaitedProcesses, MaintenanceReason, Obligation, PendingMove, Worker};
 use crate::id::{JobId, PoolId, Token, WorkerId};
 use crate::model::lease::{Declaration, EnteredJob};
+use crate::model::recent_jobs::RecentJobs;
+use crate::scheduling::selector::Labels;
 use crate::store::extensions::{Extensions, extension_fields};
 use crate::time::LogTime;
 
@@ -46,6 +48,10 @@ extension_fields! {
         13 => entered: Option<EnteredJob>,
         /// The processes that kept the last cleaning run from emptying the worker's directories.
         14 => awaited_processes: Option<AwaitedProcesses>,
+        /// The IDs of the jobs that have ended most recently.
+        15 => recent_jobs: RecentJobs,
+        /// The labels of a job that has lost its lease, and still counts toward its pool's limits during the cleaning.
+        16 => stopping_job: Option<Arc<Labels>>,
     }
 }
 

@@ -69,15 +69,20 @@ impl FairShareIndex {
         known.filter(|known| **known == party).cloned().unwrap_or(party)
     }
 
-    /// Adds a lease (`delta` = 1) to the worker counts of its team and of the pool limits that apply to it, or removes
-    /// it (`delta` = -1). `worker` holds the worker's labels, and `class` is the number of that label set. Returns
-    /// `true` if any limit applies.
-    pub(crate) fn adjust_lease_count(&mut self, class: u32, worker: &Labels, job_labels: &Labels, delta: i64) -> bool {
-        let party = self.party(job_labels);
+    /// Adds a job (`delta` = 1) to the counts of the pool limits that apply to it, or removes it (`delta` = -1).
+    /// Returns `true` if there are any.
+    pub(crate) fn adjust_limit_counts(&mut self, job_labels: &Labels, delta: i64) -> bool {
         let counters = self.sharing.counters(job_labels);
         for counter in counters.iter() {
             adjust_count(&mut self.used, counter, delta);
         }
+        !counters.is_empty()
+    }
+
+    /// Adds a lease (`delta` = 1) to the worker counts of its team, or removes it (`delta` = -1). `worker` holds the
+    /// worker's labels, and `class` is the number of that label set.
+    pub(crate) fn adjust_lease_count(&mut self, class: u32, worker: &Labels, job_labels: &Labels, delta: i64) {
+        let party = self.party(job_labels);
         let classes = self.has.entry(party.clone()).or_default();
         adjust_count(classes, &class, delta);
         if classes.is_empty() {
@@ -87,7 +92,6 @@ impl FairShareIndex {
             let lanes = self.lanes.get_mut(key).expect("every queue key has an entry in the sharing index");
             lanes[usize::from(party.makes_way)].adjust_lease_count(&party.team, worker, delta);
         }
-        !counters.is_empty()
     }
 
     /// Adds a queued request to the index, or removes it if `insert` is false.

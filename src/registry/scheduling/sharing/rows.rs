@@ -18,18 +18,27 @@ use crate::store::index::PoolIndex;
 use crate::store::state::State;
 use crate::time::LogTime;
 
-/// The fields of a lease that the fair-sharing index depends on.
+/// The fields of a worker's job that the fair-sharing index depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LeaseSharingFields {
     class: u32,
-    epoch: Token,
+    /// The epoch of the job's lease, or `None` if the job has lost it and counts only toward the limits.
+    epoch: Option<Token>,
     job_labels: Arc<Labels>,
 }
 
 impl LeaseSharingFields {
     pub(crate) fn from_worker(worker: &Worker) -> Option<Self> {
-        let lease = worker.lease()?;
-        Some(Self { class: worker.class, epoch: lease.epoch, job_labels: lease.job_labels.clone() })
+        let job_labels = worker.lease().map(|lease| &lease.job_labels).or(worker.extensions().stopping_job.as_ref())?;
+        Some(Self { class: worker.class, epoch: worker.lease().map(|it| it.epoch), job_labels: job_labels.clone() })
+    }
+
+    /// Adds the job to the counts (`delta` = 1) or removes it (`delta` = -1). Returns `true` if any limit applies.
+    fn count(&self, share: &mut FairShareIndex, worker_labels: &Labels, delta: i64) -> bool {
+        if self.epoch.is_some() {
+            share.adjust_lease_count(self.class, worker_labels, &self.job_labels, delta);
+        }
+        share.adjust_limit_counts(&self.job_labels, delta)
     }
 }
 
@@ -62,12 +71,12 @@ impl State {
         // The reservations of a multi-worker acquire can depend on any worker.
         let mut may_serve = share.several > 0;
         if before != after {
-            if let Some(LeaseSharingFields { class, epoch, job_labels }) = &before {
-                may_serve |= share.adjust_lease_count(*class, &classes[class].labels, job_labels, -1);
-                share.update_preemptible_lease(*class, *epoch, &id.name, None);
+            if let Some(job) = &before {
+                may_serve |= job.count(share, &classes[&job.class].labels, -1);
+                job.epoch.into_iter().for_each(|it| share.update_preemptible_lease(job.class, it, &id.name, None));
             }
-            if let Some(LeaseSharingFields { class, job_labels, .. }) = &after {
-                share.adjust_lease_count(*class, &classes[class].labels, job_labels, 1);
+            if let Some(job) = &after {
+                job.count(share, &classes[&job.class].labels, 1);
             }
         }
         if may_serve {
@@ -151,8 +160,8 @@ impl State {
         for (id, worker) in self.workers.range(first..).take_while(|(id, _)| id.pool == *pool) {
             let asked_for = self.asked.get(id);
             share.asked.extend(asked_for.map(|waiter| (*waiter, id.name.clone())));
-            if let Some(lease) = worker.lease() {
-                share.adjust_lease_count(worker.class, &index.classes[&worker.class].labels, &lease.job_labels, 1);
+            if let Some(job) = LeaseSharingFields::from_worker(worker) {
+                job.count(&mut share, &index.classes[&worker.class].labels, 1);
                 update_preemptible_lease(&mut share, worker, asked_for.is_some());
             }
         }

@@ -124,8 +124,9 @@ impl PoolRows<'_> {
         let at = |waiter: &Waiter| (self.sharing.makes_way(&waiter.job_labels), waiter.rank, waiter.id);
         let has_room = |counter| {
             let counts = |labels: &Labels| self.sharing.counters(labels).contains(counter);
-            let leases = self.workers.iter().filter_map(|worker| worker.lease());
-            let used = leases.filter(|lease| counts(&lease.job_labels)).count();
+            let running = self.workers.iter().filter_map(|worker| Some(&worker.lease()?.job_labels));
+            let stopping = self.workers.iter().filter_map(|worker| worker.extensions().stopping_job.as_ref());
+            let used = running.chain(stopping).filter(|labels| counts(labels)).count();
             let bound = self.sharing.worker_limit(counter);
             let keepers = self.waiters.iter().filter(|other| {
                 (2..=bound).contains(&self.requested_worker_count(other))

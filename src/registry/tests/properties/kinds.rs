@@ -74,6 +74,7 @@ kinds! {
     // These require feature level 9.
     ReportEnteredJob >= 30,
     ReturnAfterExit >= 10,
+    ClaimGrants >= 10,
 }
 
 kinds! {

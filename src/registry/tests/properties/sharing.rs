@@ -248,7 +248,7 @@ fn any_lease_end_frees_limit_capacity_for_one_job() {
 
     let twice = stop(&farm);
     farm.ok(twice.clone());
-    assert_eq!(started(&farm, &next), 2);
+    assert_eq!(started(&farm, &next), 1, "the stopped job may still run");
     farm.run(twice).expect_err("it has ended");
     farm.run_until(40);
     assert_eq!(started(&farm, &next), 2);

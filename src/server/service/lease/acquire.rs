@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use prost::Message as _;
 use remuda_registry::lease::Renewal;
-use remuda_registry::limits::ENTERED_JOBS_LEVEL;
+use remuda_registry::limits::{ENTERED_JOBS_LEVEL, HOLDERS_LEVEL};
 use remuda_registry::outcome::Grant;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::selector::{Labels, Selector};
@@ -139,11 +139,16 @@ impl AcquireCall {
 
     /// Returns `true` if [`Self::wait`] has something to do before `result` can be sent to the client.
     pub(super) fn is_unfinished(&self, result: &Result<WriteResult, Failure>) -> bool {
-        self.is_by_job || matches!(result, Ok(WriteResult { outcome: Outcome::Queued { .. }, .. }))
+        self.is_by_job
+            || result.as_ref().is_ok_and(|done| match &done.outcome {
+                Outcome::Granted(grant) => grant.unclaimed,
+                Outcome::GrantedAll(grants) => grants.iter().any(|grant| grant.unclaimed),
+                outcome => matches!(outcome, Outcome::Queued { .. }),
+            })
     }
 
-    /// Waits until a queued acquire is granted or fails. An acquire by job also renews its lease, because the lease may
-    /// be unclaimed or about to expire.
+    /// Waits until a queued acquire is granted or fails, and claims its leases. An acquire by job renews its lease
+    /// instead, because the lease may be about to expire.
     ///
     /// # Errors
     /// Fails if the waiter ended without a worker, or if this replica cannot determine its outcome.
@@ -154,9 +159,14 @@ impl AcquireCall {
         deadline: Instant,
     ) -> Result<WriteResult, Failure> {
         let mut done = self.wait_in_queue(replica, result, deadline).await?;
+        if !self.is_by_job {
+            claim(replica, &mut done.outcome, deadline).await?;
+            return Ok(done);
+        }
+
         let Outcome::Granted(grant) = &mut done.outcome else { return Ok(done) };
         let is_new = grant.revision == done.revision && !grant.unclaimed;
-        if !self.is_by_job || is_new {
+        if is_new {
             return Ok(done);
         }
 
@@ -296,6 +306,34 @@ impl AcquireCall {
         };
         failure.with(WHY_FACT, explain_wait(&waiter))
     }
+}
+
+/// Gives the unclaimed leases of an outcome their full time to live. A client that is gone has no call that would do
+/// this, so its leases soon expire. Below the feature level for this, the client must claim them by renewing.
+async fn claim(replica: &Replica, outcome: &mut Outcome, deadline: Instant) -> Result<(), Failure> {
+    let grants = match outcome {
+        Outcome::Granted(grant) => std::slice::from_mut(grant),
+        Outcome::GrantedAll(grants) => grants,
+        _ => return Ok(()),
+    };
+    let leases: Vec<_> = grants.iter().filter(|it| it.unclaimed).map(|it| (it.worker.clone(), it.epoch)).collect();
+    if leases.is_empty() || replica.require_feature_level(HOLDERS_LEVEL).is_err() {
+        return Ok(());
+    }
+
+    let claimed = replica.propose(Proposal::unmarked(Command::ClaimGrants { leases }), deadline).await;
+    let revision = claimed.map_err(Failure::outcome_unknown)?.revision;
+    replica.node.wait_applied(revision, deadline).await.map_err(|_| Failure::deadline(true))?;
+
+    // A lease that has ended meanwhile stays unclaimed, so the client learns of its end by renewing it.
+    replica.node.read(|state| {
+        for grant in grants {
+            if let Some(current) = state.grant(&grant.worker, grant.epoch) {
+                *grant = current;
+            }
+        }
+    });
+    Ok(())
 }
 
 /// Rejects a new acquire if disk space is low. A retry is allowed if the original request's result is recorded, since

@@ -11,10 +11,11 @@ use std::time::Instant;
 
 use remuda_registry::command::ReturnJob;
 use remuda_registry::lease::{Declaration, JobOutcome};
+use remuda_registry::limits::REUSED_ID_WINDOW;
 use remuda_registry::refusal::{LeaseEnd, Refusal};
 use remuda_registry::warm::TEAM_LABEL;
 use remuda_registry::worker::Cause;
-use remuda_registry::{Command, EndedJobFilter, LogTime, Millis, Outcome, Request, Revision, Token, WorkerId, row};
+use remuda_registry::{Command, EndedJobFilter, LogTime, Outcome, Request, Revision, Token, WorkerId, row};
 use remuda_wire::convert::lease::{renew_job_from_proto, return_to_pool_from_proto};
 use remuda_wire::convert::returns::cleaning_wait_to_proto;
 use remuda_wire::{name, reasons, v1};
@@ -26,9 +27,6 @@ use crate::replica::Replica;
 use crate::service::job::find_job;
 use crate::service::returns;
 
-/// How long after a job has ended a request can still identify it by its job ID alone, without the lease's fencing
-/// token (epoch). This is far longer than clients retry, but short enough for a nightly job to reuse the same ID.
-const REUSED_ID_WINDOW: Millis = Millis::hours(1);
 /// The number of ended jobs that are looked up per lock of the state.
 const JOBS_PER_LOOKUP: usize = 128;
 
@@ -126,11 +124,17 @@ async fn find_and_authorize_lease(
 /// Looks for the job `job_id` among the running and recently ended jobs of `worker`, and returns the fencing token
 /// (epoch) of its lease. Fails if no job or more than one job matches.
 async fn find_epoch(replica: &Replica, worker: &WorkerId, job_id: &str) -> Result<Token, Failure> {
-    let (mut latest, mut before, now) = replica.node.read(|state| {
-        let lease = state.worker(worker).and_then(|row| row.lease()).filter(|lease| lease.job.as_str() == job_id);
+    let (mut latest, may_be_reused, mut before, now) = replica.node.read(|state| {
+        let now = replica.node.log_time(state);
+        let row = state.worker(worker);
+        let lease = row.and_then(|row| row.lease()).filter(|lease| lease.job.as_str() == job_id);
+        let may_be_reused = row.is_some_and(|row| state.may_have_reused_job_id(row, job_id, now));
         // Jobs that end from now on get higher return IDs, so the running one is not found a second time.
-        (lease.map(|lease| lease.epoch), Token(state.group().next_token), replica.node.log_time(state))
+        (lease.map(|lease| lease.epoch), may_be_reused, Token(state.group().next_token), now)
     });
+    if let Some(epoch) = latest.filter(|_| may_be_reused) {
+        return Err(epoch_needed_error(worker, job_id, epoch));
+    }
 
     let rows = replica.node.rows().await?;
     let filter = EndedJobFilter { job: Some(job_id), pool: Some(worker.pool.as_str()), ..Default::default() };
@@ -231,7 +235,10 @@ async fn find_earlier_return(
 }
 
 fn epoch_needed_error(worker: &WorkerId, job_id: &str, latest: Token) -> Failure {
-    let message = format!("worker {worker} recently ran several jobs named {job_id}; the latest has epoch {latest}");
+    let message = format!(
+        "worker {worker} may recently have run several jobs named {job_id}, so give the epoch; the latest has \
+         epoch {latest}"
+    );
     Failure::new(reasons::EPOCH_NEEDED, message)
         .with("epoch", latest)
         .about("remuda.v1.Worker", name::worker_name(worker))

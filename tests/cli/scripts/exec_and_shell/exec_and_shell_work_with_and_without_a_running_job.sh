@@ -8,7 +8,7 @@ exec 2>> ~/stderr.log
 remuda run --pool default -- sh -c 'echo clue > file; until [ -e go ]; do sleep 0.05; done' &
 when '[ "$(remuda exec w-1 -- cat file)" = clue ]'; remuda exec w-1 -- touch go; wait $!
 #> [exit 0]
-exits 125 'no lease file for w-1' remuda exec w-1 -- true
+exits 125 'this shell holds no lease of w-1' remuda exec w-1 -- true
 
 ## commands run in sequence under one lease
 acquire; echo in | remuda exec -- sh -c 'cat > file; exit 3'

@@ -28,5 +28,5 @@ exits 5 'use --wait to wait longer' remuda acquire --selector os=linux
 #> [exit 0]
 
 ## a return without a lease file
-XDG_STATE_HOME=$PWD/elsewhere exits 3 'pass --job' remuda return w-1
+XDG_STATE_HOME=$PWD/elsewhere exits 3 'give the worker and --job' remuda return w-1
 #> [exit 0]

@@ -40,4 +40,4 @@ quiet remuda worker resume w-1; quiet remuda acquire --wait 20s; touch larger/ar
 start_host ''; remuda pool get default > /dev/null
 #> warning: {}the thresholds apply to none of the pool's workers{}
 quiet remuda acquire --job own; remuda return w-1 --job own > /dev/null
-#> remuda: this machine has the job's lease file, so this return implies --work-stopped
+#> [exit 0]

@@ -20,15 +20,15 @@ remuda acquire --pool pair --count 2 --ttl 12s --wait 1m --stop-before-expiry --
 when '[ -s escaped ]'; replica=$(dev_pid replica 1); trap 'kill -CONT $replica' EXIT; kill -STOP $replica
 
 when '! grep -a sleep /proc/$(< escaped)/cmdline'; exec 3<&-
-when 'grep stopped ~/careful && grep "cannot renew" patient.log'; kill -CONT $replica
-wait $stubborn; echo $?; wait $careful; echo $?; grep -o -e 'will be stopped before then' -e 'about to expire' careful.log | uniq
+when 'grep stopped ~/careful && grep suspending patient.log'; cp ~/patient suspended
+sleep 0.5; cmp ~/patient suspended; kill -CONT $replica
+wait $stubborn; echo $?; wait $careful; echo $?; grep -o 'about to expire' careful.log
 #> 125
 #> 125
-#> will be stopped before then
 #> about to expire
-when 'tail -n 1 patient.log | grep again'; head -n 2 patient.log; kill $patient; wait $patient
-#> warning: cannot renew the lease of db/patient, which may expire in {}
-#> remuda: renewed the lease of db/patient again
+when '! cmp ~/patient suspended && grep continues patient.log'; head -n 2 patient.log; kill $patient; wait $patient
+#> remuda: suspending the command, because the lease of db/patient may expire
+#> remuda: renewed the lease of db/patient; the command continues
 
 ## a command that ignores SIGTERM is gone, and its worker returned, before lease.max
 quiet remuda pool update db --set lease.ttl=12s --set lease.max=13s

@@ -1,4 +1,4 @@
-# Tests renewals by job, saved leases, and the warnings about leases that are abandoned or ambiguous.
+# Tests renewals by job, saved leases, and the warnings about abandoned leases.
 #: dev --secure --workers 2
 #: use basics
 #: use python
@@ -18,18 +18,11 @@ exits 6 ROLE_MISSING remuda renew w-1 --job build --token-file stranger.token
 quiet remuda stop build; exits 4 LEASE_ENDED remuda renew w-1 --job build
 #> [exit 0]
 
-## a reused id needs its epoch for a renewal, and causes a warning for a return
+## a reused id needs its epoch for a renewal, and for a return
 first=$(acquire nightly); remuda return w-1 --job nightly > /dev/null; second=$(acquire nightly)
 exits 4 EPOCH_NEEDED remuda renew w-1 --job nightly; exits 4 LEASE_ENDED remuda renew w-1 --job nightly --epoch $first
-quiet remuda renew w-1 --job nightly --epoch $second; remuda return w-1 --job nightly > /dev/null
-#> remuda: {} recently had another job named nightly; returning the latest{}
-acquire nightly --lease-file third.json > /dev/null; remuda return w-1 --job nightly > /dev/null
-#> remuda: {} recently had another job named nightly; returning the latest{}
-
-## a second acquire does not lose the lease in its file
-acquire one --lease-file lease.json > /dev/null
-exits 0 'held a running lease of default/w-1' remuda acquire --wait 20s --lease-file lease.json > /dev/null
-quiet remuda return w-1; quiet remuda return --lease-file lease.json
+quiet remuda renew w-1 --job nightly --epoch $second; exits 4 EPOCH_NEEDED remuda return w-1 --job nightly
+quiet remuda return w-1 --job nightly --epoch $second
 #> [exit 0]
 
 ## Python and the command line exchange lease files
@@ -65,17 +58,21 @@ END
 #> 1
 #> 2
 
-## Python warns about abandoned leases and reused ids
+## Python warns about abandoned leases, and needs the epoch of a reused id unless it holds the lease
 python - << 'END'
-import gc, logging, remuda
+import gc, logging, pytest, remuda
 logging.basicConfig(format="%(message)s")
 with remuda.connect() as client:
     name = client.lease("default/w-1", job="nightly", wait=20).name
     client.workers()
     gc.collect()
-    client.return_worker_to_pool(name, "nightly")
+    refused = pytest.raises(remuda.Error, client.return_worker_to_pool, name, "nightly").value
+    print(refused.reason, flush=True)
+    client.return_worker_to_pool(name, "nightly", epoch=int(refused.facts["epoch"]))
+    own = client.lease("default/w-1", job="nightly", wait=20)
+    client.return_worker_to_pool(own.name, "nightly")
     held = client.lease(wait=20)
 END
 #> the lease of {} is no longer renewed and will expire, because its worker object no longer exists
-#> {} recently had another job named 'nightly'{}
+#> EPOCH_NEEDED
 #> the lease of {} is no longer renewed and will expire, because its client was closed

@@ -23,9 +23,8 @@ lease default/w-1 twin; first=$epoch; quiet remuda return w-1 --job twin
 lease default/w-1 twin; remuda return w-1 --job twin --epoch $first > /dev/null; state w-1
 #> remuda: the worker of twin had already been returned
 #> STATE_BUSY
-remuda return w-1 --job twin --no-wait > second
-lease default/w-1 next; remuda return w-1 --job twin --no-wait 2> /dev/null | diff - second; state w-1
-#> remuda: {} recently had another job named twin; returning the latest{}
+quiet remuda return w-1 --job twin --epoch $epoch
+lease default/w-1 next; exits 4 EPOCH_NEEDED remuda return w-1 --job twin; state w-1
 #> STATE_BUSY
 quiet remuda stop next; exits 4 LEASE_ENDED remuda return w-1 --job next
 
@@ -34,21 +33,21 @@ quiet remuda acquire --pool default --job outdated --wait 1m; quiet remuda stop 
 lease default/w-1 current; remuda return w-1 --job current | grep ^job
 #> job{}current
 
-## a stored lease does not hide a later job with the same id
+## a shell that repeats its return does not reach a later job with the same id
 quiet remuda acquire --pool default --job nightly --wait 1m; return_elsewhere nightly
-lease default/w-1 nightly; quiet remuda return w-1 --job nightly; state w-1 | grep -v BUSY
-#> STATE_{}
+lease default/w-1 nightly; quiet remuda return w-1 --job nightly; state w-1; quiet remuda return --lease-file nightly.json
+#> STATE_BUSY
 
 ## a holder that has lost its lease does not end a later job with the same id
 quiet remuda acquire --pool default --job retried --wait 1m; XDG_STATE_HOME=$PWD/elsewhere quiet remuda stop retried
-lease default/w-1 retried; remuda return w-1 --job retried > /dev/null 2>&1; echo $?; state w-1; return_elsewhere retried
+lease default/w-1 retried; remuda return w-1 --job retried > /dev/null 2>&1; echo $?; state w-1; quiet remuda return --lease-file retried.json
 #> 4
 #> STATE_BUSY
 
 ## the retry of a stopped job can be returned
 quiet remuda acquire --pool db/a --job again --wait 1m; quiet remuda stop again
 quiet remuda return db/a --job again --work-stopped
-lease db/a again; quiet remuda return db/a --job again --work-stopped; state db/a
+lease db/a again; quiet remuda return db/a --job again --epoch $epoch --work-stopped; state db/a
 #> STATE_AVAILABLE
 
 ## a stored lease does not make a repeated return fail

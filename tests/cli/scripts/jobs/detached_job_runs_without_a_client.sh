@@ -5,12 +5,12 @@
 echo 'sleep 3; mkdir out; echo 7 > out/report; echo done; exit 3' > soak.sh; mkdir below
 typed 'remuda run . --detach --job soak --ttl 2s --fetch out -- sh soak.sh'
 #> default/w-1: soak, {}
-#> default/w-1: follow it with `remuda logs -f soak`, and get its files with `remuda fetch`
+#> default/w-1: follow it with `remuda logs -f soak`, and get its files with `remuda fetch soak`
 #> soak
 when 'remuda jobs soak | grep failed'; remuda logs -f soak
 #> done
 #> [exit 3]
-cd below; remuda fetch
+cd below; remuda fetch soak
 #> remuda: the files go to /{}/shop; --to chooses another directory
 #> out/report
 cat ../out/report

@@ -85,7 +85,7 @@ for command in jobs logs stop fetch; do remuda $command nosuch; echo $?; done | 
 #> error: there is no job nosuch{}
 #> 3
 remuda exec nosuch -- true
-#> error: no lease file for nosuch{}
+#> error: this shell holds no lease of nosuch{}
 #> [exit 125]
 
 ## a password in a command is stored only on the host, and one in a variable is not stored

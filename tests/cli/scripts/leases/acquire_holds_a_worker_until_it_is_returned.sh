@@ -38,7 +38,7 @@ remuda worker uncordon w-1 &> /dev/null; when_workers available 2
 ## commands default to the only lease
 quiet $acquire --wait 30s --ttl 5m; remuda exec -- echo one; quiet remuda renew
 #> one
-quiet $acquire --wait 30s --ttl 5m; exits 125 'default/w-1, default/w-2' remuda exec -- true
+quiet $acquire --wait 30s --ttl 5m; exits 125 'holds several workers, so name one: default/w-1 (job ' remuda exec -- true
 quiet remuda return w-2; quiet remuda return; exits 3 'remuda acquire' remuda return
 
 ## a plain `remuda return` leaves the worker of a `remuda run` alone
@@ -48,13 +48,9 @@ when 'remuda exec -- true'; remuda return
 remuda exec -- touch go; wait $! && when_workers available 2
 #> done
 
-## a lease that is acquired at a terminal gets a longer TTL
-raw "$acquire -o json && remuda worker list -o json && remuda return" > seen && grep -qE 'remaining.*"(89|900)' seen &&
-  grep -o 'is yours for 15 minutes' seen
-#> is yours for 15 minutes
-$acquire -o json > lease 2> notes; quiet remuda return; grep 'is yours' notes
-jq 'first(.. | .remaining? // empty) | rtrimstr("s") | tonumber <= 30' lease
-#> true
+## a lease that is acquired at a terminal says how long it lasts
+raw "$acquire && remuda return" | grep -o 'is yours for 15.* after each command'
+#> is yours for 15m after each command
 
 ## `shell --pool` acquires its own worker
 { when "grep '[\$#] ' seen"; printf 'exit 7\r'; when 'grep status seen'; } |

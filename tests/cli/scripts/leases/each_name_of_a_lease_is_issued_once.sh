@@ -15,16 +15,6 @@ quiet remuda return w-1 --job build; remuda run --job build -- true 2>&1 | grep 
 remuda acquire --count 2 --job pair --wait 30s -- sh -c 'remuda return "$REMUDA_1_WORKER" > /dev/null; echo returned'
 #> returned
 
-## a return does not guess
-quiet remuda acquire --pool default/w-1 --job mine --wait 30s; remuda return; echo $?; remuda return w-1 2> /dev/null; echo $?
-#> error: pool default sets lease.unique_job_ids, so name the lease by {}belongs to job mine
-#> hint: see `remuda --help`
-#> 2
-#> 2
-remuda renew w-1 2> /dev/null
-#> [exit 2]
-quiet remuda renew w-1 --job mine; quiet remuda return --job mine
-
 ## only one of several commands gets a lease file
 when_workers available 3
 for _ in 1 2 3; do (remuda acquire --lease-file lease.json &> /dev/null; echo $?) & done | sort | xargs

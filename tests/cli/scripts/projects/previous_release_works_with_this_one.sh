@@ -26,7 +26,7 @@ remuda run . --no-cache -- true; $OLD/remuda run . -- ls -m
 #> Makefile, README, p.c, p.y
 
 ## each client fetches the results of the other's detached job
-dev; quiet $OLD/remuda run . -d --fetch first -- touch first; remuda fetch
+dev; quiet $OLD/remuda run . -d --job first --fetch first -- touch first; remuda fetch first
 quiet remuda run . -d --fetch second -- touch second; $OLD/remuda fetch
 #> first
 #> second

@@ -33,12 +33,10 @@ cat report.xml
 #> 40 passed
 
 ## a worker for a while
-create_project; echo fixed > cart.c; typed 'remuda acquire'
+create_project; echo fixed > cart.c; typed 'remuda acquire; remuda exec . -- make -s test; remuda cp :cart.o .; remuda return'
 #> default/w-1 is yours {}
-typed 'remuda exec . -- make -s test'
 #> {}default/w-1: {}4 files sent ({}), without .git (see --git)
 #> 40 passed
-typed 'remuda cp :cart.o .; remuda return'
 #> default/w-1 is clean again ({} s).
 cat cart.o
 #> fixed

@@ -2,5 +2,5 @@
 #: use basics
 
 ## a missing lease
-exits 3 'no lease file' env -u HOME remuda --endpoints 127.0.0.1:$FIRST_PORT renew nosuch/w-1
+exits 3 'holds no lease' env -u HOME remuda --endpoints 127.0.0.1:$FIRST_PORT renew nosuch/w-1
 #> [exit 0]

@@ -432,7 +432,8 @@ impl Chaos {
     pub(super) fn entered_job(&mut self) -> Option<Command> {
         let row = self.worker(&[StateKind::Busy])?;
         let (worker, epoch) = (row.id.clone(), row.token);
-        let progress = match self.rng.below(10) {
+        let progress = match self.rng.below(12) {
+            10 | 11 => return Some(Command::ClaimGrants { leases: vec![(worker, epoch)] }),
             0 => JobProgress::Lost,
             1 => JobProgress::Exited(self.rng.chance(500).into()),
             2 | 3 => {
