@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use args::{Cli, Command};
 use error::Failure;
-use state::shell_leases::{self, Holder};
+use state::shell_leases;
 
 /// How long to wait at exit for a replica's tasks, and then its threads, to close its databases. Each step normally
 /// takes milliseconds.
@@ -99,9 +99,9 @@ fn replica_thread_count() -> usize {
 async fn run_subcommand(cli: Cli) -> ExitCode {
     match &cli.command {
         Command::Acquire(args) if args.command.is_empty() => {
-            shell_leases::begin(args.file.lease_file.as_deref().map_or(Holder::Shell, Holder::of_file));
+            shell_leases::begin_acquire(args.file.lease_file.as_deref());
         }
-        Command::Acquire(_) | Command::Run(_) => shell_leases::begin(Holder::Command),
+        Command::Acquire(_) | Command::Run(_) => shell_leases::record_job(""),
         _ => {}
     }
 

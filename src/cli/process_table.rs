@@ -47,12 +47,18 @@ pub(crate) fn own_lineage() -> impl Iterator<Item = String> {
     })
 }
 
-/// Returns the ID and the start time of this process and of each ancestor, nearest first. Together they identify a
-/// process even after its ID has been reused.
-pub(crate) fn own_ancestry() -> impl Iterator<Item = (u32, String)> {
+/// The ID and the start time of a process. Together they identify it even after its ID has been reused.
+pub(crate) type ProcessIdentity = (u32, String);
+
+/// Returns this process and its ancestors, nearest first.
+pub(crate) fn own_ancestry() -> Vec<ProcessIdentity> {
     let read = |id: u32| parent_and_start(id).map(|(parent, start)| (id, parent, start));
     let ancestry = std::iter::successors(read(std::process::id()), move |(_, parent, _)| read(*parent));
-    ancestry.map(|(id, _, start)| (id, start))
+    ancestry.map(|(id, _, start)| (id, start)).collect()
+}
+
+pub(crate) fn is_running((id, start): &ProcessIdentity) -> bool {
+    parent_and_start(*id).is_some_and(|(_, found)| found == *start)
 }
 
 #[cfg(target_os = "linux")]

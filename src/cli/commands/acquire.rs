@@ -115,7 +115,6 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     };
 
     shell_leases::record_leases(held.iter().map(|(key, _)| key));
-    shell_leases::hide_from_children();
 
     let hold = |(number, (key, granted))| {
         let file = directory.path().join(format!("lease-{number}.json"));

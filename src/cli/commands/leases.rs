@@ -119,7 +119,9 @@ async fn pool_ttl(client: &Client, request: &Acquire) -> Option<Duration> {
 async fn forget_ended_leases(client: &Client) -> Result<(), Failure> {
     let requests = shell_leases::of_this_shell();
     let stored = lease_file::list_stored_leases(None).unwrap_or_default();
-    for (worker, epoch) in requests.iter().filter(|it| it.holder == Holder::Shell).flat_map(|it| it.unreleased()) {
+    for (worker, epoch) in
+        requests.iter().filter(|it| it.holder == Holder::Shell && !it.is_orphaned).flat_map(|it| it.unreleased())
+    {
         if let Some(lease) = stored.iter().find(|lease| lease.key.epoch == *epoch) {
             let cluster = client.request(v1::GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
             if !lease.key.secret.is_for_cluster(&cluster) || active_leases::is_active(client, &lease.key).await? {

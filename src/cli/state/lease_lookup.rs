@@ -18,7 +18,7 @@ use crate::error::Failure;
 use crate::output::formatting;
 use crate::output::streams::print_note;
 use crate::state::lease_file::{self, StoredLease};
-use crate::state::shell_leases::{self, Holder};
+use crate::state::shell_leases::{self, Holder, LeaseRequest};
 
 /// The timeout for checking that an explicitly given lease file belongs to the target cluster. If the check times out,
 /// the file is used anyway.
@@ -83,13 +83,21 @@ pub(crate) async fn find_lease(
     if worker.is_none() {
         let mut acquires = shell_leases::of_this_shell();
         acquires.retain(|request| request.holder == Holder::Shell);
-        if acquires.first().is_some_and(|last| last.leases.is_empty()) && !own.is_empty() {
-            let names = describe_leases(own.iter().map(|lease| &lease.key));
-            return Err(Failure::usage(format!("this shell's last acquire got no worker, so name one: {names}")));
-        }
+
         // The job of a running command must not stand in for a lease that has ended.
-        if purpose == LeaseLookupPurpose::Holder || acquires.iter().any(|it| it.unreleased().next().is_some()) {
+        let has_lease = acquires.iter().any(|it| it.unreleased().next().is_some());
+        if purpose == LeaseLookupPurpose::Holder || (has_lease && own.iter().all(|lease| !lease.is_holder)) {
             own.retain(|lease| lease.is_holder);
+        }
+
+        // The lease of a later acquire may be the one that is meant, even if that was refused or is out of reach.
+        let later = acquires.iter().take_while(|it| it.is_orphaned);
+        let orphaned: Vec<_> = others.iter().filter(|key| later.clone().any(|it| it.contains(key))).collect();
+        let was_refused = acquires.iter().find(|it| !it.is_orphaned).is_some_and(|it| it.leases.is_empty());
+        if !own.is_empty() && (was_refused || !orphaned.is_empty()) {
+            let why = if was_refused { "got no worker" } else { "ran in another process" };
+            let names = describe_leases(own.iter().map(|lease| &lease.key).chain(orphaned));
+            return Err(Failure::usage(format!("this shell's last acquire {why}, so name one: {names}")));
         }
     }
 
@@ -118,12 +126,11 @@ pub(crate) fn read_own_file(path: &Path, worker: Option<&str>) -> Result<LeaseKe
     let mut requests = shell_leases::of_this_shell();
     requests.retain(|request| request.holder == Holder::of_file(path));
 
-    let is_open = requests.first().is_some_and(|last| last.leases.is_empty() || last.unreleased().next().is_some());
-    let mut epochs = requests.iter().flat_map(|request| &request.leases).map(|(_, epoch)| *epoch);
-    if is_open
-        && !remuda_daemon::files::is_stream(path)
-        && !epochs.any(|it| lease_file::is_same_or_rounded(key.epoch, it))
-    {
+    let is_its_epoch = |epoch: u64| lease_file::is_same_or_rounded(key.epoch, epoch);
+    let has_asked = requests.iter().any(|it| it.is_open() && (!it.is_orphaned || it.found_in_file == Some(key.epoch)));
+    let has_got = requests.iter().flat_map(|request| &request.leases).any(|(_, epoch)| is_its_epoch(*epoch));
+    if has_asked && !has_got && !remuda_daemon::files::is_stream(path) {
+        requests.into_iter().filter(|it| it.leases.is_empty()).for_each(LeaseRequest::mark_as_reported);
         let lease = describe_leases([&key].into_iter());
         return Err(Failure::usage(format!(
             "{} holds the lease of {lease}, which is not the one that this shell has asked for; to use it \
@@ -139,9 +146,11 @@ pub(crate) fn partition_stored_leases(worker: Option<&str>) -> Result<(Vec<Found
     let requests = shell_leases::of_this_shell();
     let (mut own, mut others) = (Vec::new(), Vec::new());
     for StoredLease { path, key } in lease_file::list_stored_leases(worker)? {
-        let recorded = || requests.iter().find(|request| request.contains(&key)).map(|it| it.holder == Holder::Shell);
+        let is_own = |it: &&LeaseRequest| !it.is_orphaned && it.contains(&key) && !it.released.contains(&key.epoch);
+        let recorded = || requests.iter().find(is_own).map(|it| it.holder == Holder::Shell);
         // A script under `remuda acquire -- CMD` that has asked for its own worker must name the enclosing ones.
-        let inherited = inherited_lease_file(&key).filter(|_| worker.is_some() || requests.is_empty());
+        let inherited = inherited_lease_file(&key)
+            .filter(|_| worker.is_some() || requests.iter().all(|it| it.holder == Holder::Command));
         match inherited.map(|_| true).or_else(recorded) {
             Some(is_holder) => own.push(FoundLease { path, key, is_holder }),
             None => others.push(key),

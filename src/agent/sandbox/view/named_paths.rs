@@ -48,11 +48,8 @@ pub(super) fn open(
         let is_top = |entry: &&Path| private.iter().any(|point| entry.parent() == Some(point));
         path.ancestors().find(is_top).filter(|_| is_allowed).map(Path::to_owned)
     };
-    // Most directories in variables, such as `OLDPWD`, are of no concern to the command.
-    let in_env = env.iter().flat_map(|(_, value)| paths_in(value));
-    let in_env =
-        in_env.filter(|path| top_level_entry(path).is_some() && fs::metadata(path).is_ok_and(|it| !it.is_dir()));
-    let named = words.iter().flat_map(|word| paths_in(word)).chain(in_env).filter_map(|path| top_level_entry(&path));
+    let values = env.iter().filter(|(name, _)| name != "OLDPWD").map(|(_, value)| value);
+    let named = words.iter().chain(values).flat_map(|text| paths_in(text)).filter_map(|path| top_level_entry(&path));
 
     let variables = env.iter().filter(|(name, _)| DIRECTORY_VARIABLES.iter().any(|known| name == known));
     let writable = variables.flat_map(|(_, value)| paths_in(value)).chain(view.folders.clone());

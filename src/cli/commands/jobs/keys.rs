@@ -78,6 +78,10 @@ pub(crate) async fn find_default_job(client: &Client) -> Result<WantedJob, Failu
         return inherited.map(|it| WantedJob::Leased(it.key)).ok_or_else(|| missing("this shell has started no job"));
     };
 
+    if request.is_orphaned {
+        return Err(missing(&format!("the last job, {}, was started by another process, so name it", request.job)));
+    }
+
     let Some((worker, epoch)) = request.leases.last().cloned() else {
         let waiters = client.list(ListWaitersRequest { page_size: 1000, ..Default::default() }).await?.waiters;
         let holder = user_at_host();

@@ -2,8 +2,11 @@
 #: use basics
 #: dev --workers 1
 
-# elsewhere SCRIPT: runs commands in a shell of their own, which does not belong to this one.
-elsewhere() { bash -c "$1; :" &> ~/elsewhere.log; }
+# elsewhere SCRIPT: runs commands in a shell that does not belong to this one, and that keeps running.
+elsewhere() {
+  rm -f ~/finished; bash -c "($1; :) & wait; touch ~/finished; exec tail -f /dev/null --pid $$" &> ~/elsewhere.log &
+  disown; when 'test -e ~/finished'
+}
 job_on() { remuda worker get w-1 -o json | jq -r .worker.lease.jobId; }
 
 ## after an expiry, nothing reaches the next job
@@ -45,6 +48,26 @@ quiet remuda acquire --job reused --wait 30s; quiet remuda stop reused; elsewher
 exits 125 'reused was stopped' remuda exec reused -- true; exits 125 'lease has ended' remuda enter w-1 --job reused -- true
 quiet remuda stop reused; remuda run --job background --wait 30s -- sleep 60 2> /dev/null &
 when 'remuda exec background -- true'; exits 125 'holds no worker' remuda exec -- true; quiet remuda stop background; wait
+#> [exit 0]
+
+## an older job does not stand in for one that a wrapper has started
+quiet remuda run --wait 30s -- true; timeout 60 remuda run --job wrapped --wait 30s -- false
+for command in logs fetch; do remuda $command 2>&1 | grep -c 'wrapped, was started by another process'; done
+#> 1
+#> 1
+inner='trap "remuda return" EXIT; timeout 60 remuda acquire'
+remuda acquire --job outer --wait 30s -- sh -c 'bash -c "$0" 2> /dev/null; remuda exec -- printenv REMUDA_JOB' "$inner"
+#> outer
+
+## a finished job does not hide the parent's lease, and a wrapper can retry into a lease file
+quiet remuda acquire --job kept --wait 30s; { remuda run --wait 0s -- true 2> /dev/null; remuda exec -- printenv REMUDA_JOB; } | cat
+#> kept
+quiet remuda return; export REMUDA_LEASE=$PWD/lease
+remuda acquire --selector gpu=none 2> /dev/null || quiet timeout 60 remuda acquire --wait 30s; quiet remuda return
+
+## a shell keeps its records while many other requests are made
+quiet remuda acquire --job long --wait 30s; elsewhere 'for _ in $(seq 140); do remuda run --pool missing -- true; done'
+quiet remuda return; (($(find ~ -path '*/shells/*' -type f | wc -l) < 130))
 #> [exit 0]
 
 ## a subshell keeps its lease for its last command

@@ -105,3 +105,8 @@ configure lease.stop_grace=5s lease.ttl=10s lease.max=20s
 exits 125 lease.max $RUN sleep 60; grep -oF lease.max ~/errors | wc -l
 #> 2
 remuda explain LEASE_EXPIRED | grep -qF lease.max
+
+## a shell's lease does not stand in for one that it has acquired in a subshell
+quiet $acquire --wait 30s --job older; worker=$($acquire --wait 30s --job newer -o json 2> /dev/null | jq -r .lease.worker)
+exits 2 'ran in another process' remuda return; quiet remuda return $worker --job newer; quiet remuda stop older
+#> [exit 0]
