@@ -66,6 +66,8 @@ mod limits {
     /// The maximum heartbeat interval. With a longer one, the agent would be considered unreachable under any
     /// configuration.
     pub(super) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+    /// The longest time between two attempts to replace another agent with the same identity, which may have stopped.
+    pub(super) const MAX_TAKEOVER_DELAY: Duration = Duration::from_secs(8);
 }
 
 /// The information about its host that the agent sends when it opens a session.
@@ -228,7 +230,7 @@ impl SessionManager {
                      takes over some seconds after the other has stopped",
                     self.workers.context().folder.path().display()
                 ));
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(pause.min(limits::MAX_TAKEOVER_DELAY)).await;
                 continue;
             }
 
