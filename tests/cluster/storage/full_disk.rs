@@ -220,6 +220,7 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
         for replica in ended {
             cluster.replicas[replica].start("")?;
         }
+        cluster.leader(None).await?;
         let request = remuda_wire::v1::GetLeaseRequest { worker: kept.worker.to_string(), read: None };
         let lease = cluster.client.request(request).await?.lease.context("what was granted is there")?;
         ensure!(lease.epoch == kept.epoch, "{kept:?}: {lease:?}");

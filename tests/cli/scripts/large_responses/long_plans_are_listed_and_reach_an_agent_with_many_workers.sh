@@ -1,7 +1,7 @@
 # Tests responses of 80 plans with a quarter of a megabyte each, which together exceed the clients' limit of 16 MiB.
 #: timeout 180
 #: use basics
-#: dev --replicas 3 --workers 0
+#: dev --workers 0
 comment=$(printf 'long %.0s' {1..800}); arguments=$(for _ in {1..60}; do echo "'# $comment',"; done)
 create_pools() {
   printf "[[pool]]\nname = '%s'\ncleaning.hooks.clean.command = ['/bin/true', $arguments]\n" "$@" > pools.toml

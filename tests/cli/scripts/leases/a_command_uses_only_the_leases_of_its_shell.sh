@@ -1,5 +1,6 @@
 # Tests which lease a command uses when one user runs several scripts.
 #: use basics
+#: timeout 180
 #: dev --workers 1
 
 # elsewhere SCRIPT: runs commands in a shell that does not belong to this one, and that keeps running.

@@ -6,6 +6,9 @@
 #: unshare
 #: timeout 180
 
+# On a real disk, this many files would delay the syncs of every other test's replicas.
+mkdir memory; mount -t tmpfs memory memory; cd memory; HOME=$PWD
+
 # leave_files JOB: runs a job that leaves many files, directly in its directory and in a subdirectory.
 leave_files() {
   lease "$1"
