@@ -24,7 +24,7 @@ mod health_host;
 mod host_client;
 mod kernel;
 mod members;
-mod operator_actions;
+pub(crate) mod operator_actions;
 mod process;
 mod queries;
 mod releases;

@@ -19,7 +19,8 @@
 //! # Invariants
 //!
 //! * The receipt has one result per step and per probe, in the order of the plan. Kinds unknown to this agent are
-//!   reported as failed. The only other result is that of `outside_processes`, which is never the last.
+//!   reported as failed. The only other step is `outside_processes`, which is never the last, and the only other
+//!   probe is a failed check of the pool's directories.
 //! * Nothing that belongs to a lease newer than the run is touched.
 //! * When [`run`] resolves, everything that it started has ended.
 
@@ -184,7 +185,7 @@ async fn run_plan_blocking(
     }
 
     let check = health::Check::begin(plan, target);
-    let probes = match failed.clone() {
+    let mut probes = match failed.clone() {
         None => check.probes(cancel).await,
         Some(failed) => skipped_probes(plan, &failed),
     };
@@ -204,6 +205,9 @@ async fn run_plan_blocking(
 
     // Report missing measurements as `None`, because the registry would treat zeros as real values.
     let measures = check.measures().await;
+    if failed.is_none() {
+        probes.extend(health::check_folders(&target.roots, &plan.folders));
+    }
     failpoint::hit("agent.clean.before_receipt");
     Ok(CleaningReceipt {
         version: RECEIPT_VERSION,

@@ -175,8 +175,8 @@ remuda_daemon::settings! {
         /// Whether lease holders can run commands and copy files on this host. Set it to false if you start the jobs
         /// yourself, or if the workers stand for databases or devices. Hooks and probes still run.
         commands: bool = Form::Flag, Unset::Default("true");
-        /// Whether the workers are this host, so that their pools' thresholds for disk, memory and CPU apply. Defaults
-        /// to the value of `commands`.
+        /// Whether the workers are this host, so that their pools' thresholds for disk, memory and CPU apply. By
+        /// default they do if `commands` is true, or if the pool has `cleaning.folders`.
         #[serde(skip_serializing_if = "Option::is_none")]
         measure_host: Option<bool> = Form::Flag, Unset::Allowed;
         /// The `ip:port` of the gRPC service through which clients start jobs on this agent and read their output.

@@ -40,6 +40,7 @@ use crate::os::orphans;
 use crate::processes::stop_lease;
 use crate::sandbox::{JobDefaults, Launcher};
 use crate::worker::execution::{Executions, job_lost};
+use crate::worker::idle;
 use crate::worker::link::Link;
 use crate::worker::session::{HostDescription, Joining, RetirementAcks, SessionManager, SessionStatus};
 use crate::worker::state::Facts;
@@ -176,6 +177,7 @@ impl Agent {
             templates.resume(active.map(|(name, record)| format!("pools/{}/workers/{name}", record.pool)));
         }
         let workers = Workers::start(records, context);
+        workers.context().tasks.spawn(idle::keep_checking(Arc::clone(&workers), Arc::clone(&host)));
 
         let status = watch::Sender::default();
         let leaving = CancellationToken::new();
@@ -205,6 +207,9 @@ impl Agent {
         }
         if !config.commands {
             missing_capabilities.push(COMMANDS_CAPABILITY.to_owned());
+        }
+        if config.measure_host == Some(false) {
+            missing_capabilities.push(MEASURE_HOST_CAPABILITY.to_owned());
         }
         missing_capabilities.sort();
 

@@ -7,6 +7,7 @@
 //! The agent only collects results. The registry compares them with the pool's thresholds.
 
 mod check;
+mod folders;
 pub(crate) mod http;
 mod measure;
 mod memory;
@@ -14,6 +15,8 @@ pub(crate) mod placeholders;
 mod probe;
 
 pub use check::{Check, skipped};
+pub(crate) use folders::check_folders;
+pub(crate) use measure::Measurer;
 pub use measure::measure;
 
 #[cfg(test)]

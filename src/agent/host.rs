@@ -206,7 +206,8 @@ impl Host {
         Ok(roots)
     }
 
-    fn paths_for_worker(self: &Arc<Self>, worker: Arc<str>) -> io::Result<WorkerPaths> {
+    /// Returns the paths of a worker, without creating its directories.
+    pub(crate) fn paths_for_worker(self: &Arc<Self>, worker: Arc<str>) -> io::Result<WorkerPaths> {
         let uid = self.uid_for_worker(&worker)?;
         let name = worker_directory_name(&worker).into();
         Ok(WorkerPaths { host: Arc::clone(self), worker, name, uid })

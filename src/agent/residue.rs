@@ -17,6 +17,7 @@ mod guarded;
 pub(crate) mod installed;
 pub(crate) mod ipc_objects;
 pub(crate) mod listeners;
+pub(crate) mod operator_changes;
 pub(crate) mod rechecks;
 pub(crate) mod reported;
 mod shared_directories;

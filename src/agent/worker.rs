@@ -34,7 +34,7 @@ use crate::worker::state_folder::{StateFolder, WorkerRecord};
 
 mod cleaner;
 pub(crate) mod execution;
-mod external_jobs;
+pub(crate) mod idle;
 pub mod link;
 pub(crate) mod markers;
 pub mod readiness_file;
@@ -103,6 +103,7 @@ pub struct Workers {
     handles: BTreeMap<String, WorkerHandle>,
     /// Whether any worker has ever passed its checks.
     passed: watch::Sender<bool>,
+    idle: idle::IdleWorkers,
     context: Arc<AgentContext>,
 }
 
@@ -148,7 +149,7 @@ impl Workers {
             (name.clone(), WorkerHandle { name, inputs, status, gate, root_preparation: Arc::default() })
         });
         let passed = watch::Sender::new(markers::has_passed(context.folder.path()));
-        Arc::new(Workers { handles: handles.collect(), passed, context })
+        Arc::new(Workers { handles: handles.collect(), passed, idle: idle::IdleWorkers::default(), context })
     }
 
     /// Returns `true` if any worker has ever passed its checks.

@@ -23,6 +23,7 @@ mod cleaning;
 mod deadlines;
 mod departures;
 mod digests;
+mod edited_workers;
 mod entered_jobs;
 mod entry;
 mod evaluate_receipt;
@@ -168,6 +169,7 @@ impl Entry<'_> {
             Command::RetryWorker { worker, token } => self.retry_worker(worker, *token),
             Command::GiveUpWorker { worker, token } => self.give_up_worker(worker, *token),
             Command::RemoveWorker { worker, token } => self.remove_worker(worker, *token),
+            Command::CheckWorker { worker, token } => self.check_worker(worker, *token),
             Command::RecheckWorker { worker, token } => self.recheck_worker(worker, *token),
             Command::AcknowledgeRetired { worker, session } => self.acknowledge_retired(worker, *session),
             Command::Operate { worker, operation, actor, reason, etag } => {

@@ -380,6 +380,14 @@ pub enum Command {
         /// The worker and the epoch of each lease.
         leases: Vec<(WorkerId, Token)>,
     },
+    /// Repeats the health check of an Available worker, without cleaning it, because its agent has found it unhealthy.
+    /// Requires [`IDLE_HEALTH_LEVEL`](crate::limits::IDLE_HEALTH_LEVEL).
+    CheckWorker {
+        /// The worker to check.
+        worker: WorkerId,
+        /// The worker's fencing token when it was found unhealthy.
+        token: Token,
+    },
 }
 
 impl Command {

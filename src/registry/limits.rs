@@ -239,6 +239,11 @@ pub const ENTERED_JOBS_LEVEL: u32 = 9;
 /// The feature level from which a cleaning waits by default for the processes that use a pool's directories, and that
 /// wait counts as no failure.
 pub const PROCESS_WAIT_LEVEL: u32 = 9;
+/// The feature level from which an undo removes only its actor's orders, a worker with an order is not cleaned, and a
+/// new worker inherits the orders for its host.
+pub const OWN_ORDERS_LEVEL: u32 = 9;
+/// The feature level from which agents check their idle workers, and thresholds apply to a pool's `cleaning.folders`.
+pub const IDLE_HEALTH_LEVEL: u32 = 9;
 /// How long the lease of an entered job lasts after each report of its agent, and thus how long that agent may be down.
 pub(crate) const ENTERED_JOB_TTL: Millis = Millis::mins(10);
 /// The number of obligations at which a worker accepts no orders from further selections. They share the worker's row,

@@ -455,6 +455,14 @@ pub enum Refusal {
         /// The job that has the ID.
         by: crate::model::job::JobIdUser,
     },
+    /// An uncordon or resume would remove nothing, and other actors have orders on the worker.
+    #[error("nothing was undone on {worker}, which has orders by {}", format_actors(actors))]
+    OthersOrders {
+        /// The worker that the command was for.
+        worker: WorkerId,
+        /// The actors whose orders remain.
+        actors: Vec<Arc<str>>,
+    },
 }
 
 impl Refusal {
@@ -478,6 +486,7 @@ impl Refusal {
                 | Self::StaleLease { .. }
                 | Self::Interrupted { .. }
                 | Self::JobIdUsed { .. }
+                | Self::OthersOrders { .. }
         )
     }
 }
@@ -497,6 +506,11 @@ pub struct LeaseEnd {
 fn format_violations(violations: &[Violation]) -> String {
     let lines: Vec<_> = violations.iter().map(|violation| format!("{} {}", violation.field, violation.why)).collect();
     lines.join("; ")
+}
+
+/// Formats actors for an error message. They are quoted, because one may be empty or contain spaces.
+fn format_actors(actors: &[Arc<str>]) -> String {
+    actors.iter().map(|actor| format!("'{actor}'")).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats the selector for an error message, or returns an empty string if there is none.

@@ -335,6 +335,7 @@ fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
             };
             failure.with("state", state).with("worker", name::worker_name(&worker)).with("epoch", epoch)
         }
+        Refusal::OthersOrders { worker, .. } => with_worker(failure, &worker),
         Refusal::WaiterNotFound { waiter } => failure.with("waiter", waiter),
         Refusal::TooManyOutcomes { limit } | Refusal::TooManyAccounts { limit } => failure.with("limit", limit),
         Refusal::Diverged { mark } | Refusal::DigestNotWanted { mark } => failure.with("mark", mark),

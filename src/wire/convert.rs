@@ -13,7 +13,7 @@ pub mod agent;
 pub mod event;
 pub mod failure_policy;
 pub mod folders;
-mod health;
+pub mod health;
 pub mod history;
 #[doc(hidden)]
 pub mod host;

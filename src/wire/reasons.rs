@@ -399,6 +399,9 @@ reasons! {
         "The worker names a resource that a worker of another agent stands for."
         "The agent keeps trying, and succeeds once the other agent has stopped and its worker's lease has ended. A \
          worker in another pool must be retired first. If the resources differ, change `resource`."
+    OTHERS_ORDERS(OthersOrders) Request FailedPrecondition Absent 0
+        "An uncordon or resume removes only its own actor's orders. It found none, and the worker has those of others."
+        "Leave the orders to their owners, or end one on purpose by passing its actor with `--actor`."
     WORKER_RETIRED(WorkerRetired) Request FailedPrecondition Absent 0
         "The worker has been retired, so it cannot be registered again."
         "Register it under a new name."

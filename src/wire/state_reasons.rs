@@ -185,7 +185,7 @@ state_reasons! {
         Rebooted REBOOTED "The worker's host was restarted." ""
         StaleReceipt STALE_RECEIPT
             "The worker's last cleaning was too old or outdated, because the worker or its pool changed or an operator \
-             resumed it."
+             put it back into service."
             ""
         IdleCheck IDLE_CHECK "The worker had been idle for the pool's idle_check interval, or reached max_age." ""
         SharedResidue SHARED_RESIDUE
@@ -194,6 +194,9 @@ state_reasons! {
         HostUnhealthy HOST_UNHEALTHY
             "Another worker of the same host failed a health check, so this worker is checked before its next job."
             "`remuda returns get` of the other worker shows which check failed."
+        HealthCheck HEALTH_CHECK
+            "The worker failed a health check while it was idle, so the check is repeated. Nothing is cleaned."
+            ""
         Retry RETRY "A worker in Maintenance is being retried automatically." ""
         Resumed RESUMED "An operator resumed the worker." ""
         Reconnected RECONNECTED

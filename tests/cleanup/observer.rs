@@ -41,11 +41,12 @@ pub(crate) type Snapshot = BTreeSet<String>;
 
 /// The bookkeeping files that the agent keeps in a worker's directory, such as the host's baseline. Snapshots ignore
 /// them.
-const AGENT_BOOKKEEPING_FILES: [&str; 7] = [
+const AGENT_BOOKKEEPING_FILES: [&str; 8] = [
     "baseline.json",
     "kept/activity",
     "kept/declared.json",
     "kept/installed",
+    "kept/left-directories",
     "kept/named",
     "kept/reached",
     "kept/ways",

@@ -317,7 +317,9 @@ fn possible_steps(command: &Command, worker: &Worker) -> Vec<Step> {
         }
         Command::EndRun { worker, .. } => it(worker, &[Step::Rerun, Step::Fail]),
         Command::Admit { worker, .. } => it(worker, &[Step::Admit, Step::Recheck]),
-        Command::BeginIdleCheck { worker, .. } | Command::RecheckWorker { worker, .. } => it(worker, &[Step::Recheck]),
+        Command::BeginIdleCheck { worker, .. }
+        | Command::RecheckWorker { worker, .. }
+        | Command::CheckWorker { worker, .. } => it(worker, &[Step::Recheck]),
         Command::RetryWorker { worker, .. } => it(worker, &[Step::Retry]),
         Command::GiveUpWorker { worker, .. } => it(worker, &[Step::GiveUp]),
         Command::Operate { worker, operation, .. } => it(worker, operation_steps(operation)),

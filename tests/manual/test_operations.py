@@ -37,8 +37,9 @@ def test_pools_and_maintenance(reader):
     reader.run("xargs")
     assert "vm-2 sudo systemctl reboot\n" in reader.read("ssh-calls")
 
-    reader.shell("remuda worker maintenance --host vm-2 --reason reboot")
+    reader.shell("export USER=bob; remuda worker maintenance --host vm-2 --reason reboot; USER=ann")
     reader.run('--reason "bad disk"')
+    reader.shell("USER=bob")
     assert "skipped vm-2" in reader.attempt(reader.block("xargs"))[1]
     reader.run("worker resume")
     reader.wait_for("ci/w2", "AVAILABLE")

@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 const MIN_SEEDS_FOR_FLOORS: u64 = 50;
 
 /// The minimum number of times that each command must be accepted per hundred seeds. `GrantOwed` and `EmptyPool` are
-/// not listed, because they need more workers or waiters than the simulation has.
-const MIN_COMMAND_COUNTS: [(&str, u64); 31] = [
+/// not listed, because they need more workers or waiters than the simulation has. `Admit` is needed only below
+/// feature level 9.
+const MIN_COMMAND_COUNTS: [(&str, u64); 30] = [
     ("Bootstrap", 100),
     ("RaiseFeatureLevel", 100),
     ("CreatePool", 200),
@@ -26,7 +27,6 @@ const MIN_COMMAND_COUNTS: [(&str, u64); 31] = [
     ("ReportProgress", 5_000),
     ("CompleteCleaning", 5_000),
     ("EndRun", 100),
-    ("Admit", 50),
     ("BeginIdleCheck", 100),
     ("RetryWorker", 100),
     ("GiveUpWorker", 20),

@@ -11,20 +11,34 @@ use super::config::PROBE_NAME;
 use super::{Cluster, StuckError, eventually, limits};
 use crate::plan::pools::POOL;
 
-/// The actor name sent with the nemesis's operator actions.
-const ACTOR: &str = "nemesis";
+/// The actor of the nemesis's and the clients' orders. The model lets any undo end every order, so they share one.
+pub(crate) const ACTOR: &str = "operator";
+/// The reason that the nemesis gives for its orders.
+pub(crate) const NEMESIS_REASON: &str = "nemesis";
 
 impl Cluster {
     /// Drains a worker, either immediately or once its holder's current grant runs out.
     pub(crate) async fn drain(&self, name: String, now: bool) -> Result<(), Error> {
         let deadline = (!now).then_some(prost_types::Duration { seconds: 0, nanos: 1_000_000 });
-        let request = v1::DrainWorkerRequest { name, actor: ACTOR.into(), deadline, ..Default::default() };
+        let request = v1::DrainWorkerRequest {
+            name,
+            actor: ACTOR.into(),
+            reason: NEMESIS_REASON.into(),
+            deadline,
+            ..Default::default()
+        };
         self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await.map(drop)
     }
 
     /// Puts a worker into maintenance, either immediately or after its return.
     pub(crate) async fn maintain(&self, name: String, now: bool) -> Result<(), Error> {
-        let request = v1::SetMaintenanceRequest { name, actor: ACTOR.into(), now, ..Default::default() };
+        let request = v1::SetMaintenanceRequest {
+            name,
+            actor: ACTOR.into(),
+            reason: NEMESIS_REASON.into(),
+            now,
+            ..Default::default()
+        };
         self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await.map(drop)
     }
 
@@ -52,12 +66,14 @@ impl Cluster {
             for worker in self.workers().await.unwrap_or_default() {
                 let name = worker.name.clone();
                 let actor = ACTOR.to_owned();
-                let should_undo = |should_undo: &str| should_undo == ACTOR || (all && !should_undo.is_empty());
+                let should_undo = |actor: &str, reason: &str| actor == ACTOR && (all || reason == NEMESIS_REASON);
 
                 // A pending maintenance request is not visible on a Busy or Cleaning worker, so try resuming it and
                 // tolerate a refusal.
-                let in_maintenance =
-                    worker.maintenance.as_ref().is_some_and(|maintenance| should_undo(&maintenance.actor));
+                let in_maintenance = worker
+                    .maintenance
+                    .as_ref()
+                    .is_some_and(|maintenance| should_undo(&maintenance.actor, &maintenance.actor_reason));
                 let may_be_pending = matches!(worker.state(), v1::worker::State::Busy | v1::worker::State::Cleaning);
                 if in_maintenance || may_be_pending {
                     let request =
@@ -67,7 +83,7 @@ impl Cluster {
                     remaining += usize::from(in_maintenance || (all && resumed));
                 }
 
-                if worker.cordon.as_ref().is_some_and(|cordon| should_undo(&cordon.actor)) {
+                if worker.cordon.as_ref().is_some_and(|cordon| should_undo(&cordon.actor, &cordon.reason)) {
                     let request = v1::UncordonWorkerRequest { name, actor, ..Default::default() };
                     let _ = self.client.write_with(CallOptions::within(limits::REQUEST_TIMEOUT), request).await;
                     remaining += 1;

@@ -168,9 +168,9 @@ fn accepted(command: &Value, revision: u64) -> Option<AcceptedRun> {
         of("steps", |step| step["observed"] == true && step["outcome"] == "OUTCOME_DONE");
 
     // Also require every step of the plan, because a run that only stops the job has a flawless receipt but has cleaned
-    // nothing.
-    let named = of("steps", |_| false);
-    if worker.split('/').next() == Some(POOL) {
+    // nothing. A run without any step only repeats the health check of a worker that has been cleaned.
+    let named: Vec<String> = of("steps", |_| false);
+    if worker.split('/').next() == Some(POOL) && !named.is_empty() {
         unobserved_steps
             .extend(DEFAULT_CLEANING_STEPS.map(str::to_owned).into_iter().filter(|step| !named.contains(step)));
     }

@@ -71,6 +71,20 @@ impl DirectoryAttributes {
             && (recorded.flags.is_none() || self.flags == recorded.flags)
             && (recorded.attributes.is_none() || self.attributes == recorded.attributes)
     }
+
+    /// Takes over the fields of `now` that differ from `before`.
+    pub(crate) fn adopt_changes(&mut self, before: &Self, now: &Self) {
+        fn adopt<T: Clone + PartialEq>(field: &mut T, before: &T, now: &T) {
+            if before != now {
+                field.clone_from(now);
+            }
+        }
+        adopt(&mut self.mode, &before.mode, &now.mode);
+        adopt(&mut self.owner, &before.owner, &now.owner);
+        adopt(&mut self.group, &before.group, &now.group);
+        adopt(&mut self.flags, &before.flags, &now.flags);
+        adopt(&mut self.attributes, &before.attributes, &now.attributes);
+    }
 }
 
 /// Reads a directory's current metadata. Returns `None` if there is no directory at the path.

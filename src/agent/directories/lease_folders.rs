@@ -56,7 +56,8 @@ pub(crate) fn extend_plan(worker_paths: &WorkerPaths, plan: &CleaningPlan) -> Op
     Some(plan)
 }
 
-fn read(worker_paths: &WorkerPaths) -> Vec<String> {
+/// Returns the directories that the worker's next or last lease gets, as the pool configures them.
+pub(crate) fn read(worker_paths: &WorkerPaths) -> Vec<String> {
     record::read(&record_path(worker_paths)).ok().flatten().unwrap_or_default()
 }
 

@@ -98,6 +98,23 @@ pub(crate) fn record_real_paths(
     record::write_unsynced(&record_path(worker_paths), &real_paths)
 }
 
+/// Records where the extra directories of a lease-only worker lead after a successful cleaning, so that a job's
+/// symlinks are not followed. Its job can begin before the agent hears of the lease, so this is the last safe moment.
+pub(crate) fn record_clean_paths(worker_paths: &WorkerPaths, plan: &CleaningPlan) -> io::Result<()> {
+    if !plan.steps.iter().any(|step| step.kind() == Kind::Temp) {
+        return Ok(());
+    }
+    let configured: Vec<_> = plan.folders.iter().map(|name| worker_paths.extra_directory(name)).collect();
+    record_real_paths(worker_paths, &plan.folders, &resolve_real_paths(&configured, worker_paths)?)
+}
+
+/// Forgets where one extra directory led, because an operator has changed that.
+pub(crate) fn forget_real_path(worker_paths: &WorkerPaths, configured: &Path) -> io::Result<()> {
+    let Some(mut real_paths) = record::read::<RealPaths>(&record_path(worker_paths))? else { return Ok(()) };
+    real_paths.remove(configured);
+    record::write_unsynced(&record_path(worker_paths), &real_paths)
+}
+
 /// Forgets where the symlinks to the pool's extra directories pointed before the last job, so that cleaning accepts
 /// their current targets. Called when an operator puts the worker back into service. A new symlink in a path that had
 /// none is still an error.

@@ -14,10 +14,10 @@
 use std::time::{Duration, Instant};
 
 use remuda_wire::v1::probe_result::Outcome;
-use remuda_wire::v1::{CleaningPlan, Measures, ProbeResult};
+use remuda_wire::v1::{CleaningPlan, Measures, Probe, ProbeResult};
 use tokio_util::sync::CancellationToken;
 
-use super::measure::measure;
+use super::measure::Measurer;
 use super::probe::run_probe;
 use crate::host::oom;
 use crate::processes::{Target, duration_or, duration_to_proto, spawn_blocking_in_span, truncate, with_output};
@@ -83,6 +83,16 @@ impl<'a> Check<'a> {
         results
     }
 
+    /// Runs probes in sequence, each under its own timeout only, and returns `true` if all of them pass.
+    pub(crate) async fn passes_probes(probes: &[Probe], target: &Target, cancel: &CancellationToken) -> bool {
+        for probe in probes {
+            if !run_probe(probe, false, target, cancel).await.passed {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Changes a probe's result to "timed out". Used when the timeout of the whole health check has interrupted the
     /// probe.
     fn mark_timed_out(&self, result: ProbeResult) -> ProbeResult {
@@ -104,10 +114,10 @@ impl<'a> Check<'a> {
         let distance = roots.host().distance();
         distance.first(limits::FIRST_HEARTBEAT_TIMEOUT.min(self.time_left())).await;
 
-        let directory = roots.folder();
+        let folders = self.plan.folders.clone();
         // This only reads, so it is safe to abandon the thread if it hangs in an unresponsive file system.
         let measuring = spawn_blocking_in_span(move || {
-            let measures = measure(&directory)?;
+            let measures = Measurer::default().measure_worker(&roots, &folders)?;
             // If the kills cannot be counted, omit them and keep the other measurements.
             let failed = |error: &std::io::Error| {
                 tracing::warn!(worker = roots.worker(), %error, "cannot count out-of-memory kills");

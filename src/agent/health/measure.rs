@@ -8,6 +8,8 @@
 //!
 //! * No floating point is used. The kernel's decimal numbers are parsed as scaled integers.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::io;
 use std::path::Path;
 
@@ -16,7 +18,44 @@ use rustix::fs::{Mode, OFlags, StatVfsMountFlags};
 use rustix::io::Errno;
 
 use super::memory::available_cgroup_memory;
+use crate::host::WorkerPaths;
 use crate::os::kernel;
+
+/// Measures workers at one moment. The host is measured only once, and so is each mount.
+#[derive(Default)]
+pub(crate) struct Measurer {
+    host: Option<Measures>,
+    /// The measurements by device, and by whether it is mounted read-only.
+    disks: BTreeMap<(u64, bool), Measures>,
+}
+
+impl Measurer {
+    /// Measures the host and the file systems of the worker's own directory and of the pool's `folders`. Each
+    /// measurement of a disk is the worst among these.
+    pub(crate) fn measure_worker(&mut self, worker_paths: &WorkerPaths, folders: &[String]) -> io::Result<Measures> {
+        let mut worst = match self.host {
+            Some(host) => host,
+            None => *self.host.insert(measure(&worker_paths.folder())?),
+        };
+
+        for directory in folders.iter().map(|folder| worker_paths.extra_directory(folder)) {
+            // A directory that does not exist yet will be created in its parent.
+            let Some(existing) = directory.ancestors().find(|it| it.is_dir()) else { continue };
+            let is_read_only = rustix::fs::statvfs(existing)?.f_flag.contains(StatVfsMountFlags::RDONLY);
+            let key = (rustix::fs::stat(existing)?.st_dev, is_read_only);
+            let disk = match self.disks.entry(key) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(unknown) => *unknown.insert(measure_disk(existing)?),
+            };
+
+            worst.disk_free_bytes = worst.disk_free_bytes.min(disk.disk_free_bytes);
+            worst.disk_free_permille = worst.disk_free_permille.min(disk.disk_free_permille);
+            worst.inodes_free_permille = worst.inodes_free_permille.min(disk.inodes_free_permille);
+            worst.read_only = worst.read_only.max(disk.read_only);
+        }
+        Ok(worst)
+    }
+}
 
 /// Measures the host and the file system that contains `directory`.
 ///
@@ -25,7 +64,6 @@ use crate::os::kernel;
 /// Returns an error if the file system cannot be queried, or if a file in `/proc` is unreadable or has an unexpected
 /// format.
 pub fn measure(directory: &Path) -> io::Result<Measures> {
-    let disk = rustix::fs::statvfs(directory)?;
     let (runnable, cpus) =
         parse_runnable_and_cpus(&kernel::read_text("/proc/stat")?).ok_or_else(|| format_error("/proc/stat"))?;
 
@@ -41,9 +79,6 @@ pub fn measure(directory: &Path) -> io::Result<Measures> {
         .ok_or_else(|| format_error("/proc/loadavg"))?;
 
     Ok(Measures {
-        disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
-        disk_free_permille: permille(disk.f_bavail, disk.f_blocks),
-        inodes_free_permille: permille(disk.f_favail, disk.f_files),
         memory_available_bytes: memory.min(available_cgroup_memory().unwrap_or(u64::MAX)),
         // Do not count the current thread.
         runnable_per_cpu_permille: saturate_to_u32(runnable.saturating_sub(1) * 1000 / cpus),
@@ -52,6 +87,19 @@ pub fn measure(directory: &Path) -> io::Result<Measures> {
         io_pressure_centipercent: read_pressure("io"),
         load1_permille: saturate_to_u32(load),
         swap_used_permille: parse_swap_usage(&meminfo),
+        ..measure_disk(directory)?
+    })
+}
+
+/// Measures only the file system that contains `directory`.
+fn measure_disk(directory: &Path) -> io::Result<Measures> {
+    let disk = rustix::fs::statvfs(directory)?;
+    // A file system without a size, such as ramfs, reports no free blocks either.
+    let free_bytes = if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) };
+    Ok(Measures {
+        disk_free_bytes: free_bytes,
+        disk_free_permille: permille(disk.f_bavail, disk.f_blocks),
+        inodes_free_permille: permille(disk.f_favail, disk.f_files),
         read_only: Some(is_read_only(directory, disk.f_flag)),
         ..Measures::default()
     })

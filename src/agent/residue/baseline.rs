@@ -250,6 +250,17 @@ pub(crate) fn update_baseline_before_job(worker_paths: &WorkerPaths, directories
     record::write(&file, &now)
 }
 
+/// Applies `change` to the mounts and the directories' metadata in the worker's baseline, if it has one.
+pub(crate) fn edit_directories(
+    worker_paths: &WorkerPaths,
+    change: impl FnOnce(&mut Stacks, &mut AttributesByDirectory),
+) -> io::Result<()> {
+    let file = worker_paths.folder().join("baseline.json");
+    let Some(mut baseline) = record::read::<Baseline>(&file)? else { return Ok(()) };
+    change(&mut baseline.mounted, &mut baseline.tops);
+    record::write(&file, &baseline)
+}
+
 /// Reads the metadata of the worker's own and extra directories, skipping any that do not exist.
 fn read_directory_attributes(worker_paths: &WorkerPaths, directories: &[PathBuf]) -> io::Result<AttributesByDirectory> {
     let own = WORKER_OWNED_DIRECTORIES.iter().map(|part| ((*part).to_owned(), own_directory(worker_paths, part)));

@@ -1,7 +1,8 @@
 //! Performs the cleaning runs that the registry assigns on this host, and owns the background tasks that go with them.
 //!
 //! When an operator resumes a worker, its earlier declarations, reported leftovers and out-of-memory kills are cleared
-//! before the steps start. The steps themselves are in `cleanup`.
+//! before the steps start. What an operator has changed about its directories is accepted before every run.
+//! The steps themselves are in `cleanup`.
 
 use std::collections::HashMap;
 use std::io;
@@ -9,21 +10,20 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use remuda_wire::v1;
 use remuda_wire::v1::step::Kind;
+use remuda_wire::{OUTSIDE_PROCESSES_STEP, v1};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::cleanup::background_deletion;
 use crate::cleanup::caches::CacheTrimmer;
-use crate::directories::lease_folders;
-use crate::host::{Host, WorkerPaths, oom};
+use crate::directories::{lease_folders, links};
+use crate::host::{Host, oom};
 use crate::processes::{Target, spawn_blocking_in_span};
-use crate::residue::{baseline, rechecks};
+use crate::residue::{baseline, operator_changes, rechecks};
 use crate::rootfs::{TemplateManager, lease};
 use crate::sandbox::RootSpec;
-use crate::worker::external_jobs;
 use crate::worker::state::CleaningRun;
 use crate::{cleanup, directories, processes, supervisor};
 
@@ -81,6 +81,8 @@ pub trait Cleaner: Send + Sync + 'static {
 
 /// The cause of a cleaning run that starts because an operator resumed the worker.
 const OPERATOR_RESUMED_CAUSE: &str = "RESUMED";
+/// The cause of a cleaning run that starts for other reasons, such as the end of a drain, without a job before it.
+const STALE_RECEIPT_CAUSE: &str = "STALE_RECEIPT";
 
 /// The [`Cleaner`] that runs cleaning plans on the real host.
 pub(crate) struct HostCleaner {
@@ -131,13 +133,18 @@ impl Cleaner for HostCleaner {
         assigned: &CleaningRun,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>> {
-        self.host.due_rechecks().remove(worker);
+        // A run without steps only repeats the health check, and leaves the worker's next fresh root alone.
+        let only_checks = assigned.plan.steps.is_empty();
+        if !only_checks {
+            self.host.due_rechecks().remove(worker);
+        }
 
         let roots = self.host.roots(worker);
         let worker = worker.to_owned();
         let plan = Arc::clone(&assigned.plan);
         let run = assigned.run;
         let resumed = assigned.cause == OPERATOR_RESUMED_CAUSE;
+        let was_out_of_service = resumed || assigned.cause == STALE_RECEIPT_CAUSE;
         let job = assigned.job_id.clone();
         let epoch = assigned.epoch;
         let is_lease_only = self.is_lease_only;
@@ -159,18 +166,19 @@ impl Cleaner for HostCleaner {
                 templates.images.note_plan(roots.pool(), &plan);
                 templates.apply_settings(roots.pool(), plan.generation, plan.root.as_ref());
             }
-            templates.begin_cleaning(&roots, plan.root.as_ref());
-
-            let accepts_changes = is_lease_only && resumed && job.is_empty();
-            if accepts_changes
-                && let Err(error) = run_blocking(external_jobs::accept_operator_changes, &roots, &plan).await
-            {
-                tracing::warn!(worker, %error, "cannot accept the current links and mounts of cleaning.folders");
+            if !only_checks {
+                templates.begin_cleaning(&roots, plan.root.as_ref());
             }
 
-            let worker_roots = roots.clone();
+            let target = Target { roots: roots.clone(), run, job, epoch };
+            let preparing = target.clone();
             let prepared = spawn_blocking_in_span(move || {
-                if resumed && let Err(error) = baseline::add_reported_leftovers_to_baseline(&worker_roots) {
+                let worker_roots = &preparing.roots;
+                if let Err(error) = operator_changes::accept(&preparing, was_out_of_service) {
+                    tracing::warn!(worker = worker_roots.worker(), %error, "cannot accept changes to cleaning.folders");
+                }
+
+                if resumed && let Err(error) = baseline::add_reported_leftovers_to_baseline(worker_roots) {
                     tracing::warn!(
                         worker = worker_roots.worker(),
                         %error,
@@ -178,7 +186,7 @@ impl Cleaner for HostCleaner {
                     );
                 }
 
-                if resumed && let Err(error) = processes::accept_lost_boundaries(&worker_roots) {
+                if resumed && let Err(error) = processes::accept_lost_boundaries(worker_roots) {
                     tracing::warn!(worker = worker_roots.worker(), %error, "cannot forget the killed supervisors");
                 }
 
@@ -187,16 +195,15 @@ impl Cleaner for HostCleaner {
                 let had_job =
                     |epoch: &u64| supervisor::has_prepared_execution(&worker_roots.lease(*epoch)).unwrap_or(true);
                 let kept_job_files = resumed && worker_roots.epochs().is_ok_and(|epochs| epochs.iter().any(had_job));
-                if kept_job_files && let Err(error) = directories::caches::discard_all_caches(&worker_roots) {
+                if kept_job_files && let Err(error) = directories::caches::discard_all_caches(worker_roots) {
                     tracing::warn!(worker = worker_roots.worker(), %error, "cannot drop the worker's caches");
                 }
-                oom::begin(&worker_roots, resumed, passed)
+                oom::begin(worker_roots, resumed, passed)
             });
             if let Err(error) = prepared.await.map_err(std::io::Error::other).flatten() {
                 tracing::warn!(worker, %error, "cannot count out-of-memory kills for this cleaning run");
             }
 
-            let target = Target { roots: roots.clone(), run, job, epoch };
             let extended = plan_for_lease(&plan, &target);
             let receipt = cleanup::run(&extended, &target, Some(&templates), cancel.clone()).await;
             if let Ok(receipt) = &receipt
@@ -205,7 +212,7 @@ impl Cleaner for HostCleaner {
                 tracing::warn!(worker, %error, "cannot save which out-of-memory kills are being reported");
             }
 
-            let is_clean = receipt.as_ref().is_ok_and(reports_clean_worker);
+            let is_clean = !only_checks && receipt.as_ref().is_ok_and(reports_clean_worker);
             if is_clean && plan.steps.iter().any(|step| step.kind() != Kind::Stop) {
                 crate::host::last_job::forget(&roots);
                 if let Err(error) = lease_folders::replace(&roots, &plan.folders) {
@@ -214,10 +221,19 @@ impl Cleaner for HostCleaner {
                 }
             }
 
-            let records_paths = is_lease_only && is_clean;
-            if records_paths
-                && let Err(error) = run_blocking(external_jobs::record_clean_directories, &roots, &plan).await
-            {
+            let has_stopped_job = receipt.as_ref().is_ok_and(|receipt| reports_stopped_job(&plan, receipt));
+            let (finished, finished_plan) = (target.clone(), Arc::clone(&plan));
+            let record_directories = move || {
+                if has_stopped_job && let Err(error) = operator_changes::record_state(&finished) {
+                    tracing::warn!(worker = finished.roots.worker(), %error, "cannot record cleaning.folders' state");
+                }
+                if is_lease_only && is_clean {
+                    links::record_clean_paths(&finished.roots, &finished_plan)
+                } else {
+                    Ok(())
+                }
+            };
+            if let Err(error) = spawn_blocking_in_span(record_directories).await.map_err(io::Error::other).flatten() {
                 tracing::error!(worker, %error, "cannot record the real paths of cleaning.folders");
                 return None;
             }
@@ -303,15 +319,6 @@ fn plan_for_lease(plan: &Arc<v1::CleaningPlan>, target: &Target) -> Arc<v1::Clea
     extended.map_or_else(|| Arc::clone(plan), Arc::new)
 }
 
-async fn run_blocking(
-    function: fn(&WorkerPaths, &v1::CleaningPlan) -> io::Result<()>,
-    worker_paths: &WorkerPaths,
-    plan: &Arc<v1::CleaningPlan>,
-) -> io::Result<()> {
-    let (worker_paths, plan) = (worker_paths.clone(), Arc::clone(plan));
-    spawn_blocking_in_span(move || function(&worker_paths, &plan)).await?
-}
-
 fn oom_kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
     let to_kills =
         |measures: &v1::Measures| oom::OomKills { host: measures.oom_kills_host, worker: measures.oom_kills_worker };
@@ -322,4 +329,13 @@ fn oom_kills_in(receipt: &v1::CleaningReceipt) -> oom::OomKills {
 /// unfit for use.
 fn reports_clean_worker(receipt: &v1::CleaningReceipt) -> bool {
     receipt.declared == 0 && receipt.steps.iter().all(|step| step.outcome() == v1::step_result::Outcome::Done)
+}
+
+/// Returns `true` if the receipt shows that no process of the job is left, as far as the plan has looked for any.
+fn reports_stopped_job(plan: &v1::CleaningPlan, receipt: &v1::CleaningReceipt) -> bool {
+    let ends_processes = |name: &str| {
+        name == OUTSIDE_PROCESSES_STEP
+            || plan.steps.iter().any(|step| step.name == name && matches!(step.kind(), Kind::Stop | Kind::Strays))
+    };
+    receipt.steps.iter().filter(|step| ends_processes(&step.name)).all(|step| step.observed && step.left == 0)
 }

@@ -419,14 +419,16 @@ impl SessionManager {
 
         let replicas = self.known_replicas();
         let moved = opened.advertised.wait_until_outdated(&self.host.execution_endpoint, &replicas);
-        tokio::select! {
+        let end = tokio::select! {
             end = self.send_heartbeats(opened, &lag) => end,
             end = self.watch(opened, &lag) => end,
             end = ended_elsewhere => end,
             end = retry => end,
             never = self.workers.context().link.keep_checking_route() => never,
             () = moved => SessionEnd::AddressChanged,
-        }
+        };
+        self.workers.idle.pause();
+        end
     }
 
     /// Sends heartbeats until the session has ended.
@@ -476,6 +478,7 @@ impl SessionManager {
             watch_term,
             retired: self.workers.retired(),
             recheck: self.workers.outdated(),
+            unhealthy: self.workers.idle.unhealthy().collect(),
             // This must follow `retired`, so that it covers those workers' last jobs.
             unread_results: self.workers.context().cleaner.unread_results(),
         }

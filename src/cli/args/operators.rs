@@ -171,17 +171,16 @@ pub(crate) enum WorkerCommand {
     History(WorkerNameArgs),
     /// Exclude a worker from new leases, without affecting its running job
     Cordon(WorkerOperationArgs),
-    /// Undo a cordon or drain so that the worker can be leased again. With --host or --selector, undo only what that
-    /// selection has ordered, if it has ordered anything
+    /// Undo your cordons and drains, or with --actor those of somebody else. After its last order, a worker is cleaned
+    /// and can be leased again
     Uncordon(WorkerOperationArgs),
     /// Exclude a worker from new leases and end its current lease at a deadline. With --host, wait until the host is
     /// idle
     Drain(DrainArgs),
     /// Take a worker out of service for repair, immediately if it is free or else after its current lease
     Maintenance(MaintenanceArgs),
-    /// Clean and check a worker that is in maintenance or free, and put it back into service. With --host
-    /// or --selector, undo only what that selection has ordered, if it has ordered anything, and include free workers
-    /// only if they are lease-only
+    /// Undo your Maintenance, or with --actor that of somebody else, and clean and check the worker again. With --host
+    /// or --selector, keep the reports of jobs, and include free workers only if they are lease-only
     Resume(ResumeArgs),
     /// Remove a worker permanently, immediately if it is free or else after its current lease
     Retire(RetireArgs),
@@ -262,7 +261,7 @@ pub(crate) struct WorkerOperationArgs {
     /// Reason for the change, recorded in the cluster's events and shown to other operators
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) reason: String,
-    /// Person or program responsible for the change. Defaults to the current USER@HOST
+    /// Person or program that gives the order, or whose orders to undo. Defaults to the current USER@HOST
     #[arg(long)]
     pub(crate) actor: Option<String>,
 }

@@ -40,10 +40,14 @@ impl Entry<'_> {
 
     /// Moves a worker from Ready (clean) to Available (open to new leases), unless a cordon or another obligation keeps
     /// it out of service. If a queued request matches, the worker is then leased to it. The caller must ensure that the
-    /// worker's last cleaning is recent enough.
+    /// worker's last cleaning is recent enough. A worker that owes a cleaning gets that instead.
     pub(super) fn offer_if_allowed(&mut self, id: &WorkerId) {
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let WorkerState::Ready { cleaned_at } = worker.state else { return };
+        if worker.owes_cleaning() && worker.records().is_empty() {
+            self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, CleaningStartDetails::default());
+            return;
+        }
         if !worker.may_be_offered() {
             self.release_unsatisfiable(id);
             return;

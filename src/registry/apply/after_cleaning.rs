@@ -29,21 +29,29 @@ use super::entry::Entry;
 impl Entry<'_> {
     /// Moves a worker from Cleaning to its next state after the agent's cleaning report was accepted. A state change
     /// that was requested earlier, such as a retirement, takes effect now.
-    pub(super) fn finish_successful_cleaning(&mut self, id: &WorkerId, mut run_result: CleaningRunResult<'_>) {
+    pub(super) fn finish_successful_cleaning(&mut self, id: &WorkerId, run_result: CleaningRunResult<'_>) {
         self.record_passed_check(id);
         self.complete_host_start(id);
         let now = self.now();
         let spec = self.spec(id).clone();
-        let next = self.state.change_worker(id, |worker| {
+        self.state.change_worker(id, |worker| {
             worker.record_recovery(&spec.maintenance, &spec.breaker, now);
             worker.edit_extensions(|fields| {
-                fields.uncleaned_job = None;
-                fields.lease_start = None;
+                if !std::mem::take(&mut fields.only_checks) {
+                    fields.uncleaned_job = None;
+                    fields.lease_start = None;
+                    fields.owes_cleaning = false;
+                }
                 fields.cleaning_until = None;
                 fields.failing_since = None;
             });
-            worker.pending_move.take()
         });
+        self.end_cleaning_as_ordered(id, run_result);
+    }
+
+    /// Ends a cleaning that has not failed, in the state that the worker's obligations demand.
+    pub(super) fn end_cleaning_as_ordered(&mut self, id: &WorkerId, mut run_result: CleaningRunResult<'_>) {
+        let next = self.state.change_worker(id, |worker| worker.pending_move.take());
         let exit = match next.map(|next| (next.then, next.by, next.audit)) {
             None | Some((TargetState::Ready, ..)) => self.state_after_cleaning(id, &mut run_result),
             Some((then @ TargetState::Retired, by, audit)) => {
@@ -60,22 +68,29 @@ impl Entry<'_> {
         self.leave_cleaning(id, run_result, exit);
     }
 
-    /// Returns the next state of a clean worker for which no operator action is pending.
+    /// Returns the next state of a worker that is clean or was left alone, and for which no operator action is pending.
     fn state_after_cleaning(&self, id: &WorkerId, run_result: &mut CleaningRunResult<'_>) -> CleaningExit {
         let exit = |step, to, result| CleaningExit { step, to, result, audit: None };
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
+        let is_left_alone = run_result.verdict == Verdict::Stopped;
         if worker.broken {
             let (reason, to) = self.maintenance_state_for(id, MaintenanceReason::DeclaredBroken, None);
             exit(Step::Fail, to, ReturnResult::Failed(reason))
+        } else if let Some(failure) = worker.failed_check() {
+            let (reason, to) = self.maintenance_state_for(id, failure.clone(), None);
+            exit(Step::Fail, to, ReturnResult::Failed(reason))
         } else if worker.do_not_reuse {
             exit(Step::Spend, self.retired_state(id, RetiredReason::DoNotReuse), ReturnResult::NotReused)
-        } else if self.has_reached_reuse_limit(worker) {
+        } else if self.has_reached_reuse_limit(worker) && !is_left_alone {
             exit(Step::Spend, self.retired_state(id, RetiredReason::Spent), ReturnResult::Spent)
         } else if worker.failures().quarantined {
             let jobs = worker.failures().failed_jobs.causes();
             run_result.evidence = Some(Evidence::new(format!("failed in a row: {}", jobs.join(", "))));
             let (reason, to) = self.maintenance_state_for(id, MaintenanceReason::JobsFailed, None);
             exit(Step::Fail, to, ReturnResult::Failed(reason))
+        } else if is_left_alone {
+            let to = WorkerState::Ready { cleaned_at: self.now() };
+            exit(Step::Withhold, to, ReturnResult::Diverted(TargetState::Ready))
         } else {
             exit(Step::Pass, WorkerState::Ready { cleaned_at: self.now() }, ReturnResult::Clean)
         }
@@ -100,7 +115,7 @@ impl Entry<'_> {
         let reason = match worker.stop_only() {
             Some(StopOnly::Broken) => MaintenanceReason::DeclaredBroken,
             Some(StopOnly::Held) => MaintenanceReason::Held,
-            None => reason,
+            Some(StopOnly::LeftAlone) | None => reason,
         };
         let result = if run_result.verdict == Verdict::Stopped && reason == MaintenanceReason::Held {
             ReturnResult::Diverted(TargetState::Held)

@@ -39,6 +39,8 @@ pub(super) struct CleaningStartDetails {
     pub(super) audit: Option<AuditInfo>,
     pub(super) job_key: Option<Arc<str>>,
     pub(super) ended_job: Option<EndedJob>,
+    /// Whether to run only the health check, without the cleaning steps.
+    pub(super) only_checks: bool,
 }
 
 /// The result of one attempt to clean a worker: the verdict, the agent's report if it sent one, and the observation
@@ -126,7 +128,12 @@ impl Entry<'_> {
         begin: CleaningStartDetails,
     ) -> Token {
         // Operator actions that are still in effect decide the state after this cleaning, whatever has started it.
-        self.state.edit_worker(id).restore_pending_move();
+        let worker = self.state.edit_worker(id);
+        worker.restore_pending_move();
+        if worker.only_checks() != begin.only_checks {
+            worker.edit_extensions(|fields| fields.only_checks = begin.only_checks);
+        }
+        self.record_operators_ownership(id);
 
         let cleaning = self.create_first_cleaning_run(id, cause, &begin);
         let return_id = cleaning.return_id;

@@ -14,7 +14,10 @@
 use crate::event::Note;
 use crate::id::{SessionId, Token, WorkerId};
 use crate::limits;
-use crate::model::worker::{Cause, MaintenanceReason, ObligationKind, RetiredReason, StateKind, Step, WorkerState};
+use crate::model::agent::Agent;
+use crate::model::worker::{
+    Cause, MaintenanceReason, ObligationKind, ReasonClass, RetiredReason, StateKind, Step, WorkerState,
+};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::store::index::deadline;
@@ -44,6 +47,18 @@ impl Entry<'_> {
         let retry_increment = u16::from(!ends_hold);
         let is_free = self.is_retry_exempt_from_limit(worker);
         let ends_quarantine = worker.failures().quarantined && self.has_feature_level(limits::AVAILABILITY_LEVEL);
+        let only_checks = match maintenance.reason.class() {
+            // A custom agent cleans in every run that does more than stop the job.
+            _ if self.state.agents.get(&worker.agent).is_some_and(Agent::is_custom) => false,
+            ReasonClass::Host | ReasonClass::Probe => {
+                worker.only_checks()
+                    || (worker.belongs_to_operator() && self.has_feature_level(limits::OWN_ORDERS_LEVEL))
+            }
+            ReasonClass::Cleaning => worker.only_checks(),
+            ReasonClass::Job | ReasonClass::Operator => false,
+        };
+
+        self.record_operators_ownership(id);
         self.state.change_worker(id, |worker| {
             if suspended {
                 worker.reset_retries();
@@ -62,7 +77,7 @@ impl Entry<'_> {
             }
         });
 
-        self.begin_cleaning(id, Step::Retry, Cause::Retry, CleaningStartDetails::default());
+        self.begin_cleaning(id, Step::Retry, Cause::Retry, CleaningStartDetails { only_checks, ..Default::default() });
         Ok(self.state_change_outcome(id))
     }
 

@@ -10,7 +10,9 @@
 use crate::command::Operation;
 use crate::id::WorkerId;
 use crate::limits;
-use crate::model::worker::{AuditInfo, MoveOrigin, RetiredReason, Step, TargetState, Worker, WorkerState};
+use crate::model::worker::{
+    AuditInfo, MoveOrigin, Obligation, ObligationKind, RetiredReason, Source, Step, TargetState, Worker, WorkerState,
+};
 use crate::refusal::Refusal;
 use crate::store::state::State;
 
@@ -64,7 +66,13 @@ impl Entry<'_> {
             self.announce_move(id, TargetState::Retired, &audit);
         }
 
-        self.state.change_worker(id, |worker| worker.add_departure(audit.clone(), is_managed));
+        let uncordon_ends_maintenance = !is_managed && !self.has_feature_level(limits::OWN_ORDERS_LEVEL);
+        self.state.change_worker(id, |worker| {
+            if uncordon_ends_maintenance {
+                worker.let_uncordon_end_maintenance();
+            }
+            worker.add_obligation(Obligation::new(ObligationKind::Departure, Source::System, audit.clone()));
+        });
         self.follow_new_order(id, now, audit);
     }
 

@@ -154,6 +154,7 @@ impl<'a> Entry<'a> {
         let moment = self.moment;
         let kind = to.kind();
         let has_records = self.has_obligation_records();
+        let feature_level = self.state.feature_level();
         let (left, agent, session, elapsed) = self.state.change_worker(id, |worker| {
             let from = worker.state.kind();
             assert_eq!(next(from, step), Some(kind), "{id}: no step {step} from {from}");
@@ -175,7 +176,7 @@ impl<'a> Entry<'a> {
                 worker.edit_extensions(|fields| fields.stopping_job = None);
             }
             if has_records {
-                worker.update_obligations_for_state();
+                worker.update_obligations_for_state(&left, feature_level);
             } else if kind == StateKind::Maintenance && detail.audit.is_some() {
                 worker.complete_drain_order();
             }
@@ -290,6 +291,7 @@ fn debug_assert_may_enter(worker: &Worker, to: &WorkerState) {
         WorkerState::Available { .. } => {
             debug_assert!(is_clean(), "{id} is offered without a clean receipt of its newest run");
             debug_assert!(worker.session.is_some(), "{id} is offered without an agent");
+            debug_assert!(!worker.owes_cleaning(), "{id} is offered although it owes a cleaning");
         }
         WorkerState::Cleaning(cleaning) => {
             debug_assert!(cleaning.run > worker.token, "{id} is cleaned with an old token")

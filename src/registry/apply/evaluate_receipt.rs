@@ -15,8 +15,8 @@ use crate::limits;
 use crate::model::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
 use crate::model::health::{HealthAssessment, Measures, MissedMeasurement};
 use crate::model::plan::{
-    CALLBACK_CHECK, CheckOutcome, EncodedReceipt, Evidence, OUTSIDE_PROCESSES_STEP, OUTSIDE_PROCESSES_UNSUPPORTED,
-    PlanStep, ReceiptView, StepKind, StepOutcome, StepView,
+    CALLBACK_CHECK, CheckOutcome, EncodedReceipt, Evidence, FOLDERS_CHECK, OUTSIDE_PROCESSES_STEP,
+    OUTSIDE_PROCESSES_UNSUPPORTED, PlanStep, ReceiptView, StepKind, StepOutcome, StepView,
 };
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{Cause, MaintenanceReason, StopOnly, Verdict};
@@ -46,6 +46,8 @@ pub(super) struct ReceiptCriteria<'a> {
     pub(super) generation: u64,
     /// The reason why the cleaning run only stops the job and skips the other steps, or `None` for a full run.
     pub(super) stop_only: Option<StopOnly>,
+    /// Whether the run has no steps, and only repeats the health check.
+    pub(super) only_checks: bool,
     /// The cleaning run's attempt number, starting at 1.
     pub(super) attempt: u32,
     /// The reason why the worker is being cleaned.
@@ -92,6 +94,7 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCrite
         HealthAssessment { first: None, missed: MissedThresholds::default() }
     };
     let unhealthy = failed_probe(receipt, criteria)
+        .or_else(|| failed_folders_check(receipt, criteria))
         .or_else(|| first.map(|miss| threshold_failure(miss, criteria)))
         .or_else(|| failed_callback(receipt, criteria));
     ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
@@ -103,7 +106,8 @@ fn outside_processes(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -
     let is_wait = criteria.feature_level >= limits::PROCESS_WAIT_LEVEL;
     let has_folders = !criteria.spec.plan.folders.is_empty();
     let pool_waits = criteria.spec.waits_for_processes(criteria.feature_level) && (has_folders || is_wait);
-    let is_exempt = criteria.stop_only.is_some() || criteria.source == ReceiptSource::CustomAgent;
+    let is_exempt =
+        criteria.stop_only.is_some() || criteria.only_checks || criteria.source == ReceiptSource::CustomAgent;
     if !pool_waits || is_exempt {
         return None;
     }
@@ -145,6 +149,7 @@ fn evaluate_cleaning_steps(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<
 
     let is_custom = criteria.source == ReceiptSource::CustomAgent;
     let is_skipped = |step: &PlanStep| match step.kind {
+        _ if criteria.only_checks => true,
         StepKind::Stop => is_custom,
         StepKind::Hook | StepKind::Reset => criteria.stop_only.is_some(),
         _ => is_custom || criteria.stop_only.is_some(),
@@ -230,6 +235,19 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Opt
             missed: criteria.missed,
             is_wait: false,
         })
+    })
+}
+
+/// Returns a failing evaluation if the agent reports that a job could not use one of the pool's directories.
+fn failed_folders_check(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
+    let applies = criteria.source == ReceiptSource::Host && criteria.feature_level >= limits::IDLE_HEALTH_LEVEL;
+    let failed = receipt.checks.iter().find(|it| it.name == FOLDERS_CHECK && it.outcome == CheckOutcome::Failed);
+    failed.filter(|_| applies).map(|failed| ReceiptEvaluation {
+        verdict: Verdict::Unhealthy(MaintenanceReason::ProbeFailed { name: FOLDERS_CHECK.into() }),
+        evidence: Some(Evidence(failed.evidence.to_owned())),
+        culprit: None,
+        missed: criteria.missed,
+        is_wait: false,
     })
 }
 
@@ -353,6 +371,7 @@ mod tests {
             spec,
             generation: 1,
             stop_only,
+            only_checks: false,
             attempt: 1,
             cause,
             breakers: NO_BREAKERS,

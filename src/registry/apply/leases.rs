@@ -289,8 +289,15 @@ impl Entry<'_> {
         let audit = end.audit;
         let outcome = end.outcome;
         let job_key = self.job_key_of(&id.pool, &labels);
-        let begin =
-            CleaningStartDetails { epoch: Some(epoch), job: Some(job.clone()), outcome, audit, job_key, ended_job };
+        let begin = CleaningStartDetails {
+            epoch: Some(epoch),
+            job: Some(job.clone()),
+            outcome,
+            audit,
+            job_key,
+            ended_job,
+            only_checks: false,
+        };
         let return_id = self.begin_cleaning(id, Step::EndLease, cause, begin);
         self.emit_job_outcome_events(id, &job, &labels, outcome);
 

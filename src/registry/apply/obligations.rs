@@ -9,7 +9,7 @@ use crate::event::Note;
 use crate::id::{JobId, Token, WorkerId};
 use crate::limits;
 use crate::model::lease::{Declaration, JobOutcome};
-use crate::model::worker::{Cause, MaintenanceReason, Obligation, Obligations, Step, Worker, WorkerState};
+use crate::model::worker::{Cause, Cleaning, MaintenanceReason, Obligation, Obligations, Step, Worker, WorkerState};
 
 use super::entry::{Entry, TransitionDetail};
 
@@ -21,6 +21,17 @@ impl Entry<'_> {
     /// Returns `true` if each obligation is stored as a record with its source.
     pub(super) fn has_obligation_records(&self) -> bool {
         self.has_feature_level(limits::ORDER_SOURCES_LEVEL)
+    }
+
+    /// Records that the worker owes a cleaning if it now belongs to an operator. Call this before a run begins and
+    /// before an order ends. A full cleaning that has begun in an earlier log entry is allowed to finish.
+    pub(super) fn record_operators_ownership(&mut self, id: &WorkerId) {
+        let worker = self.state.workers.get(id).expect("the caller has found the worker");
+        let has_begun = |cleaning: &Cleaning| cleaning.began.revision < self.moment.revision && !worker.only_checks();
+        let is_owned = worker.belongs_to_operator() && !worker.cleaning().is_some_and(has_begun);
+        if is_owned && self.has_feature_level(limits::OWN_ORDERS_LEVEL) {
+            self.state.change_worker(id, |worker| worker.edit_extensions(|fields| fields.owes_cleaning = true));
+        }
     }
 
     /// Stores a job's declaration on its worker. Returns `false` if the worker already has one of this kind.
@@ -139,6 +150,7 @@ impl Entry<'_> {
             worker.add_obligations(obligations, feature_level, now);
             worker.generation += 1;
         });
+        self.record_operators_ownership(id);
         self.recheck_if_free(id);
         self.restart_run_if_scope_changed(id);
 

@@ -10,9 +10,11 @@
 //!
 //! # Invariants
 //!
-//! * Every action records its actor and reason, and increments the worker's generation.
+//! * Every action records its actor and reason, and increments the worker's generation. The only exception is an undo
+//!   for a selection that finds nothing to do.
 
 mod level7;
+mod undo;
 
 use std::sync::Arc;
 
@@ -20,10 +22,9 @@ use crate::command::Operation;
 use crate::event::Note;
 use crate::id::WorkerId;
 use crate::limits;
-use crate::model::failure_policy::NoRetryReason;
 use crate::model::worker::{
     AuditInfo, Cause, MaintenanceReason, Obligation, ObligationKind, PendingMove, RetiredReason, Source, StateKind,
-    Step, TargetState, Undo, UndoCommand, Worker, WorkerState,
+    Step, TargetState, Worker, WorkerState,
 };
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
@@ -31,11 +32,11 @@ use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 use crate::violation::Violations;
 
-use super::cleaning::CleaningStartDetails;
 use super::entry::{Entry, TransitionDetail, validate_actor_and_reason};
 use super::leases::LeaseEndDetails;
 use super::pools::check_etag;
 use super::rechecks::is_free;
+use undo::UndoEffect;
 
 impl Entry<'_> {
     pub(super) fn operate(
@@ -50,10 +51,18 @@ impl Entry<'_> {
         let id = &self.state.intern_worker_id(id);
         let worker = self.worker(id)?;
         check_etag(etag, worker.generation)?;
-        check_source(worker, operation)?;
+        check_source(worker, operation, actor, self.state.feature_level())?;
         check_lease_condition(worker, operation)?;
         self.check_departure(worker, operation)?;
-        if !is_operation_allowed(self.state, worker, operation) {
+        let effect = self.check_undo(worker, operation, actor)?;
+        if effect == UndoEffect::Nothing {
+            return Ok(Outcome::Operated {
+                worker: id.clone(),
+                generation: worker.generation,
+                state: worker.state.kind(),
+            });
+        }
+        if effect == UndoEffect::DependsOnState && !is_operation_allowed(self.state, worker, operation) {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
 
@@ -118,6 +127,7 @@ impl Entry<'_> {
 
         let cordon = Obligation::new(ObligationKind::Cordon, source.clone(), audit);
         self.state.change_worker(id, |worker| worker.add_obligation(cordon));
+        self.restart_run_if_scope_changed(id);
     }
 
     /// Cordons a worker and schedules its lease to end after `within`, when the worker is cleaned and moves to the
@@ -126,10 +136,11 @@ impl Entry<'_> {
         let deadline = self.announce_drain(id, within, then, &audit);
         self.withdraw_from_available(id);
 
+        let feature_level = self.state.feature_level();
         self.state.change_worker(id, |worker| {
             let mut drain = Obligation::new(ObligationKind::Drain, source.clone(), audit.clone());
             drain.deadline = worker.lease().map(|_| deadline);
-            worker.add_drain(drain, then);
+            worker.add_drain(drain, then, feature_level);
         });
         if then == TargetState::Ready {
             self.restart_run_if_scope_changed(id);
@@ -154,7 +165,8 @@ impl Entry<'_> {
     fn order_move(&mut self, id: &WorkerId, then: TargetState, now: bool, source: &Source, audit: AuditInfo) {
         let kind = ObligationKind::order_for(then).expect("no operation orders a move to Ready");
         self.announce_move(id, then, &audit);
-        self.state.change_worker(id, |worker| worker.add_move(kind, source.clone(), audit.clone()));
+        let feature_level = self.state.feature_level();
+        self.state.change_worker(id, |worker| worker.add_move(kind, source.clone(), audit.clone(), feature_level));
         self.follow_new_order(id, now, audit);
     }
 
@@ -221,89 +233,23 @@ impl Entry<'_> {
         let detail = TransitionDetail { reason: Some(reason), audit: Some(action), ..TransitionDetail::default() };
         self.transition_worker(id, Step::Maintain, to, detail);
     }
-
-    /// Removes cordons and drains. A Ready worker becomes Available only through a later command from the leader, which
-    /// checks that its last cleaning is still recent enough.
-    fn uncordon_worker(&mut self, id: &WorkerId, source: &Source, audit: AuditInfo) -> Vec<Obligation> {
-        let undo = Undo { command: UndoCommand::Uncordon, source, actor: &audit.actor };
-        let removed = self.state.change_worker(id, |worker| worker.undo(undo));
-        self.emit_worker_note(id, Note::Uncordoned { actor: audit.actor.clone(), because: audit.reason.clone() });
-
-        let state = self.state.workers.get(id).expect("the caller has found the worker").state.kind();
-        if state == StateKind::Maintenance && removed.iter().any(|record| record.kind.is_maintenance_order()) {
-            self.review_maintenance(id, Cause::StaleReceipt, audit);
-        } else {
-            self.restart_run_if_scope_changed(id);
-        }
-        removed
-    }
-
-    /// Removes orders and, in Maintenance, declarations and failures. A free worker is cleaned again.
-    fn resume_worker(&mut self, id: &WorkerId, source: &Source, audit: AuditInfo) -> Vec<Obligation> {
-        let undo = Undo { command: UndoCommand::Resume, source, actor: &audit.actor };
-        let removed = self.state.change_worker(id, |worker| worker.undo(undo));
-
-        let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let next = worker.next_move().map(|next| next.then);
-        let is_unchanged = removed.is_empty() && next.is_some();
-        if worker.state.kind() == StateKind::Maintenance && !is_unchanged {
-            self.review_maintenance(id, Cause::Resumed, audit);
-        } else if is_free(worker) {
-            let details = CleaningStartDetails { audit: Some(audit), ..CleaningStartDetails::default() };
-            self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, details);
-        } else {
-            let then = next.unwrap_or(TargetState::Ready);
-            self.emit_worker_note(id, Note::NextOrdered { then, actor: audit.actor, because: audit.reason });
-            self.restart_run_if_scope_changed(id);
-        }
-        removed
-    }
-
-    /// Decides what becomes of a worker in Maintenance after `action` has removed some of its records. If none of the
-    /// others keeps it there, it is cleaned with this `cause`.
-    fn review_maintenance(&mut self, id: &WorkerId, cause: Cause, action: AuditInfo) {
-        let worker = self.state.workers.get(id).expect("the caller has found the worker");
-        let failed_check = worker.records().iter().find_map(|record| match &record.kind {
-            ObligationKind::FailedCheck(reason) => Some(reason.clone()),
-            _ => None,
-        });
-
-        if let Some(next) = worker.next_move() {
-            self.make_move(id, next, action);
-        } else if worker.broken {
-            self.move_to_maintenance(id, MaintenanceReason::DeclaredBroken, None, action);
-        } else if let Some(reason) = failed_check.clone().filter(|reason| self.is_unreliable(id, reason)) {
-            self.move_to_maintenance(id, reason, None, action);
-        } else if worker.failures().quarantined {
-            self.move_to_maintenance(id, MaintenanceReason::JobsFailed, None, action);
-        } else {
-            // A retry repeats a failed check, whereas a resume tells the agent to accept some of its findings.
-            let cause = if failed_check.is_some() { Cause::Retry } else { cause };
-            let details = CleaningStartDetails { audit: Some(action), ..CleaningStartDetails::default() };
-            self.begin_cleaning(id, Step::Resume, cause, details);
-        }
-    }
-
-    /// Returns `true` if the worker has failed again after passing its checks, so that passing them proves nothing.
-    fn is_unreliable(&self, id: &WorkerId, reason: &MaintenanceReason) -> bool {
-        let (_, WorkerState::Maintenance(maintenance)) = self.maintenance_state_for(id, reason.clone(), None) else {
-            return false;
-        };
-        matches!(maintenance.given_up, Some(NoRetryReason::Flapping | NoRetryReason::FellInProbation))
-    }
 }
 
 /// Refuses an order whose source is too long, or for which the worker has no room.
-fn check_source(worker: &Worker, operation: &Operation) -> Result<(), Refusal> {
-    let Operation::WithSource { source, operation } = operation else { return Ok(()) };
+fn check_source(worker: &Worker, operation: &Operation, actor: &str, feature_level: u32) -> Result<(), Refusal> {
+    use Operation::{Cordon, Drain, Hold, Maintain, Retire};
+    let (source, operation) = operation.source_and_action();
 
     let mut violations = Violations::default();
-    if let Source::Selection(selection) = source {
+    if let Some(selection) = source.selection() {
         violations.check_at_most("source.selection", selection.len(), limits::ID_BYTES_MAX);
     }
-    if !matches!(**operation, Operation::Uncordon | Operation::Resume) && !worker.has_room_for_record(source) {
-        let limit = limits::OBLIGATIONS_PER_WORKER_MAX;
-        violations.add("source", format!("the worker already has {limit} obligations; undo some, or name the worker"));
+    if matches!(source, Source::Host(_)) && feature_level < limits::OWN_ORDERS_LEVEL {
+        return Err(Refusal::LevelTooLow { needed: limits::OWN_ORDERS_LEVEL, current: feature_level });
+    }
+    let is_order = matches!(operation, Cordon | Drain { .. } | Maintain { .. } | Hold { .. } | Retire { .. });
+    if is_order && !worker.has_room_for_order(source, actor, feature_level) {
+        violations.add("source", "the worker already has too many orders; undo some of them".to_owned());
     }
     violations.into_result()
 }

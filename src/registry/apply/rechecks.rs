@@ -15,7 +15,7 @@
 use crate::id::{PoolId, Token, WorkerId};
 use crate::limits;
 use crate::model::plan::{CleaningPlan, StepKind};
-use crate::model::worker::{Cause, MaintenanceReason, ReasonClass, Step, Worker, WorkerState};
+use crate::model::worker::{Cause, MaintenanceReason, ReasonClass, StateKind, Step, Worker, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 
@@ -40,6 +40,19 @@ impl Entry<'_> {
             return Err(Refusal::WrongState { worker: id.clone(), state: worker.state.kind() });
         }
         self.recheck_if_free(id);
+        Ok(self.state_change_outcome(id))
+    }
+
+    /// Takes an Available worker that its agent has found unhealthy out of the pool, and repeats its health check.
+    pub(super) fn check_worker(&mut self, id: &WorkerId, token: Token) -> Result<Outcome, Refusal> {
+        self.require_feature_level(limits::IDLE_HEALTH_LEVEL)?;
+        let id = &self.state.intern_worker_id(id);
+        let state = self.worker_with_current_token(id, token)?.state.kind();
+        if state != StateKind::Available {
+            return Err(Refusal::WrongState { worker: id.clone(), state });
+        }
+        let details = CleaningStartDetails { only_checks: true, ..CleaningStartDetails::default() };
+        self.begin_cleaning(id, Step::Recheck, Cause::HealthCheck, details);
         Ok(self.state_change_outcome(id))
     }
 
@@ -71,10 +84,21 @@ impl Entry<'_> {
         change.is_some_and(|change| self.needs_cleaning_after(change, worker))
     }
 
-    /// Starts a new cleaning of the worker if it is Ready or Available.
+    /// Starts a new cleaning of the worker if it is Ready or Available. In any other state a cleaning lies ahead,
+    /// unless the worker is only being checked, so that one is made to owe it.
     pub(super) fn recheck_if_free(&mut self, id: &WorkerId) {
-        if self.state.workers.get(id).is_some_and(is_free) {
+        let Some(worker) = self.state.workers.get(id) else { return };
+        if is_free(worker) {
             self.begin_cleaning(id, Step::Recheck, Cause::StaleReceipt, CleaningStartDetails::default());
+        } else {
+            self.clean_after_check(id);
+        }
+    }
+
+    /// Makes a worker that is only being checked pass a full cleaning before it is offered again.
+    pub(super) fn clean_after_check(&mut self, id: &WorkerId) {
+        if self.state.workers.get(id).is_some_and(Worker::only_checks) {
+            self.state.change_worker(id, |worker| worker.edit_extensions(|fields| fields.owes_cleaning = true));
         }
     }
 

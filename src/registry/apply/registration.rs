@@ -133,7 +133,9 @@ impl Entry<'_> {
             RegistrationKind::Revived | RegistrationKind::Takeover => {
                 let moment = self.moment;
                 let owner = self.state.workers.get(id).expect("the registration check has found the row").agent.clone();
-                if registration == RegistrationKind::Takeover {
+                let is_takeover = registration == RegistrationKind::Takeover;
+                let keeps_waits = self.has_feature_level(limits::OWN_ORDERS_LEVEL);
+                if is_takeover {
                     self.keep_wait_through_takeover(id);
                     self.state.transfer_worker(id, &open.agent);
                 }
@@ -142,8 +144,14 @@ impl Entry<'_> {
                     worker.session = Some(session);
                     worker.edit_rare_fields(|rare| rare.released = None);
                     worker.pending_move = None;
-                    worker.reset_retries();
-                    if registration == RegistrationKind::Takeover {
+                    if let Some(failure) = worker.failed_check().cloned().filter(|_| is_takeover) {
+                        worker.end_obligations(&ObligationKind::FailedCheck(failure));
+                    }
+                    let awaits_operator = worker.failed_check().is_some() || worker.failures().quarantined;
+                    if is_takeover || !(awaits_operator && keeps_waits) {
+                        worker.reset_retries();
+                    }
+                    if is_takeover {
                         // An operator has released the worker for takeover, which cancels any request to retire it.
                         worker.end_obligations(&ObligationKind::Retirement);
                         worker.registered = moment.stamp();
@@ -248,6 +256,9 @@ impl Entry<'_> {
             worker.end_obligations(&ObligationKind::Departure);
             worker.session.replace(session).is_none()
         });
+        if recheck.is_some() {
+            self.clean_after_check(id);
+        }
 
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         match worker.state.kind() {

@@ -314,6 +314,7 @@ fn is_outcome_recorded(command: &Command) -> bool {
         | Command::GiveUpWorker { .. }
         | Command::RemoveWorker { .. }
         | Command::RecheckWorker { .. }
+        | Command::CheckWorker { .. }
         | Command::AcknowledgeRetired { .. }
         | Command::DropWaiter { .. }
         | Command::ExpireWaiter { .. }

@@ -12,8 +12,8 @@ use crate::limits;
 use crate::model::failure_policy::Culprit;
 use crate::model::plan::{EncodedReceipt, ReceiptView};
 use crate::model::worker::{
-    AwaitedProcesses, Cause, Cleaning, ClosedRun, MaintenanceReason, ReasonClass, RunStage, StateKind, Step, Verdict,
-    Worker, WorkerState,
+    AwaitedProcesses, Cause, Cleaning, ClosedRun, MaintenanceReason, ReasonClass, RunStage, StateKind, Step, StopOnly,
+    Verdict, Worker, WorkerState,
 };
 use crate::outcome::{Outcome, RunStatus};
 use crate::refusal::Refusal;
@@ -165,7 +165,7 @@ impl Entry<'_> {
         if verdict == Verdict::Clean && self.state.workers.get(id).is_some_and(Worker::suspected) {
             self.state.change_worker(id, |worker| worker.edit_rare_fields(|rare| rare.suspected = false));
         }
-        if verdict == Verdict::Clean {
+        if verdict == Verdict::Clean && !self.state.workers.get(id).is_some_and(Worker::only_checks) {
             self.record_ignored_processes(id, receipt);
         }
         if let Some(declared) = receipt.declared {
@@ -222,6 +222,7 @@ impl Entry<'_> {
             spec: self.state.settings(pool, open.generation).expect("the settings of open runs are kept"),
             generation: open.generation,
             stop_only: open.stop_only,
+            only_checks: worker.only_checks() && open.stop_only.is_none(),
             attempt: open.attempt,
             cause: open.cause,
             breakers: &self.state.pools.get(pool).expect("every worker has a pool").breakers,
@@ -234,7 +235,9 @@ impl Entry<'_> {
     fn receipt_source(&self, worker: &Worker) -> ReceiptSource {
         match self.state.agents.get(&worker.agent).filter(|_| self.has_feature_level(limits::SCHEDULERS_LEVEL)) {
             Some(agent) if agent.is_custom() => ReceiptSource::CustomAgent,
-            Some(agent) if !agent.is_host_measured(self.state.feature_level()) => ReceiptSource::LeaseOnlyAgent,
+            Some(agent) if !agent.is_host_measured(self.spec(&worker.id), self.state.feature_level()) => {
+                ReceiptSource::LeaseOnlyAgent
+            }
             Some(_) | None => ReceiptSource::Host,
         }
     }
@@ -244,8 +247,14 @@ impl Entry<'_> {
             return self.wait_for_processes(id, awaited.until, run_result);
         }
 
+        let is_left_alone = self.state.workers.get(id).and_then(Worker::stop_only) == Some(StopOnly::LeftAlone);
         match run_result.verdict.clone() {
             Verdict::Clean => self.finish_successful_cleaning(id, run_result),
+            Verdict::Stopped if is_left_alone => {
+                // Nothing was checked, so the worker no longer counts toward an outage of its pool.
+                self.state.set_failed_check(id, None);
+                self.end_cleaning_as_ordered(id, run_result);
+            }
             Verdict::Stopped => self.finish_failed_cleaning(id, MaintenanceReason::DeclaredBroken, run_result),
             Verdict::Unclean(reason) => self.handle_failed_cleaning_run(id, reason, run_result),
             Verdict::Unhealthy(reason) => self.finish_failed_cleaning(id, reason, run_result),
@@ -312,10 +321,14 @@ impl Entry<'_> {
         }
 
         let free = self.state.workers_of(&worker.agent).filter(|sibling| is_free(sibling));
+        let leaves_orders_alone = self.has_feature_level(limits::OWN_ORDERS_LEVEL);
+        let free = free.filter(|sibling| !(leaves_orders_alone && sibling.belongs_to_operator()));
         let affected = free.filter(|sibling| reason.class() == ReasonClass::Host || sibling.id.pool == id.pool);
         let affected: Vec<_> = affected.map(|sibling| sibling.id.clone()).collect();
+        let only_checks = worker.only_checks();
         for sibling in affected {
-            self.begin_cleaning(&sibling, Step::Recheck, Cause::HostUnhealthy, CleaningStartDetails::default());
+            let details = CleaningStartDetails { only_checks, ..CleaningStartDetails::default() };
+            self.begin_cleaning(&sibling, Step::Recheck, Cause::HostUnhealthy, details);
         }
     }
 

@@ -16,7 +16,7 @@ use crate::event::{EventKind, Note};
 use crate::id::{AccountId, SessionId, WorkerId};
 use crate::limits;
 use crate::model::agent::{Agent, lacks_commands};
-use crate::model::worker::{StateKind, WorkerState};
+use crate::model::worker::{Obligations, StateKind, WorkerState};
 use crate::outcome::{Outcome, Registration, SessionOpened};
 use crate::refusal::Refusal;
 use crate::store::codec::append;
@@ -78,6 +78,7 @@ impl Entry<'_> {
         let replaced = known.and_then(|agent| agent.session);
         let rebooted = known.is_some_and(|agent| agent.boot != request.boot);
         let renamed = self.guess_renamed_workers(request);
+        let inherited = self.obligations_for_edited_workers(request, details);
         self.hand_over_moved_resources(request, details);
 
         let session = SessionId(self.state.issue_fencing_token().0);
@@ -120,6 +121,10 @@ impl Entry<'_> {
             let former = self.state.workers.get(former_name).expect("opening a session does not remove a worker");
             self.impose_obligations(id, former.obligations().without_retirement());
             self.record_rename(former_name, id);
+        }
+
+        for (id, records) in inherited.into_iter().filter(|(id, _)| results[id].is_ok()) {
+            self.impose_obligations(&id, Obligations { records, ..Obligations::default() });
         }
 
         self.end_unreported_leases(&awaited);

@@ -26,13 +26,21 @@ impl Entry<'_> {
             || before.reuse != after.reuse
             || before.retention != after.retention
             || before.maintenance != after.maintenance;
-        if !is_affected || !self.has_feature_level(limits::SETTINGS_LEVEL) {
+        let changes_checks = before.thresholds != after.thresholds || before.plan.probes != after.plan.probes;
+        if !(is_affected || changes_checks) || !self.has_feature_level(limits::SETTINGS_LEVEL) {
             return;
         }
 
         let first = WorkerId { pool: pool.clone(), name: "".into() };
         let workers = self.state.workers.range(first..).take_while(|(id, _)| id.pool == *pool);
         let workers: Vec<_> = workers.take(limits::RESCHEDULED_WORKERS_MAX).map(|(id, _)| id.clone()).collect();
+
+        if changes_checks {
+            workers.iter().for_each(|id| self.retry_idle_check(id));
+        }
+        if !is_affected {
+            return;
+        }
 
         for id in &workers {
             self.state.change_worker(id, |worker| reschedule(worker, before, after));
@@ -42,6 +50,23 @@ impl Entry<'_> {
                 self.recheck_if_free(id);
             }
         }
+    }
+
+    /// Makes the retry of a worker that has failed a check while it was idle due now. A mistaken threshold takes every
+    /// idle worker out of the pool, so its correction must bring them back as quickly.
+    fn retry_idle_check(&mut self, id: &WorkerId) {
+        if !self.state.workers.get(id).is_some_and(Worker::only_checks) {
+            return;
+        }
+
+        let now = self.moment.at;
+        self.state.change_worker(id, |worker| {
+            if let WorkerState::Maintenance(maintenance) = &mut worker.state
+                && maintenance.reason != MaintenanceReason::Held
+            {
+                maintenance.retry_at = maintenance.retry_at.map(|at| at.min(now));
+            }
+        });
     }
 }
 

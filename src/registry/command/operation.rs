@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{SessionId, Token};
-use crate::model::worker::TargetState;
+use crate::model::worker::{Source, TargetState};
 use crate::time::Millis;
 
 /// An action that an operator performs on a worker.
@@ -67,8 +67,19 @@ pub enum Operation {
     /// [`ORDER_SOURCES_LEVEL`](crate::limits::ORDER_SOURCES_LEVEL).
     WithSource {
         /// The way in which the operator chose the worker.
-        source: crate::model::worker::Source,
+        source: Source,
         /// The operation to perform.
         operation: Box<Operation>,
     },
+}
+
+impl Operation {
+    /// Returns the way in which the worker was chosen, and the action without its source and lease condition.
+    pub fn source_and_action(&self) -> (&Source, &Self) {
+        match self {
+            Self::WithSource { source, operation } => (source, operation.source_and_action().1),
+            Self::OfLease { operation, .. } => operation.source_and_action(),
+            action => (&Source::Unknown, action),
+        }
+    }
 }

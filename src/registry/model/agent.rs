@@ -10,12 +10,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{AgentId, SecretHash, SessionId};
 use crate::limits;
+use crate::model::pool::PoolSpec;
 use crate::time::Moment;
 
 /// The name of the capability to run commands. An agent with `commands = false` reports it as missing, so its workers
 /// can be leased but run no commands.
 pub const COMMANDS_CAPABILITY: &str = "commands";
-/// The name of the capability that a lease-only agent reports if its workers are its own host.
+/// The name of the capability that a lease-only agent reports if its workers are its own host. It reports it as
+/// missing if its settings say that they are not.
 pub const MEASURE_HOST_CAPABILITY: &str = "measure-host";
 
 /// An agent, the daemon that serves the workers on one host.
@@ -55,12 +57,16 @@ impl Agent {
         lacks_commands(&self.missing_capabilities)
     }
 
-    /// Returns `true` if a pool's thresholds apply to this agent's workers at the given feature level.
-    pub(crate) fn is_host_measured(&self, level: u32) -> bool {
-        let asks_for_it = || self.capabilities.iter().any(|name| &**name == MEASURE_HOST_CAPABILITY);
+    /// Returns `true` if the thresholds of a pool with these settings apply to this agent's workers at the given
+    /// feature level. A lease-only worker is the agent's host if the agent says so, or if the pool has directories
+    /// there.
+    pub fn is_host_measured(&self, spec: &PoolSpec, level: u32) -> bool {
+        let lists_it = |names: &[Arc<str>]| names.iter().any(|name| &**name == MEASURE_HOST_CAPABILITY);
+        let has_folders = level >= limits::IDLE_HEALTH_LEVEL && !spec.plan.folders.is_empty();
+        let is_the_host = || lists_it(&self.capabilities) || (has_folders && !lists_it(&self.missing_capabilities));
         let is_exempt = level >= limits::SCHEDULERS_LEVEL && self.is_lease_only();
         let may_opt_in = level >= limits::MEASURED_HOST_LEVEL && !self.is_custom();
-        !is_exempt || (may_opt_in && asks_for_it())
+        !is_exempt || (may_opt_in && is_the_host())
     }
 
     /// Returns `true` if this is a user-written agent that runs no commands and performs none of the built-in cleaning

@@ -154,6 +154,11 @@ impl Thresholds {
         }
     }
 
+    /// Returns `true` if every measurement that has a threshold is present and within it.
+    pub fn are_met_by(&self, measures: &Measures) -> bool {
+        self.assess_health(measures, MissedThresholds::default()).first.is_none()
+    }
+
     /// Compares health measurements with these thresholds. The thresholds in `missed_before`, which the worker missed
     /// earlier, must be passed by the recovery margin.
     pub(crate) fn assess_health(&self, measures: &Measures, missed_before: MissedThresholds) -> HealthAssessment {

@@ -30,6 +30,8 @@ pub const OUTSIDE_PROCESSES_STEP: &str = "outside-processes";
 
 /// The name of the failed health check that an agent adds to its receipts while it cannot call back.
 pub const CALLBACK_CHECK: &str = "remuda-callback";
+/// The name of the check that an agent adds to a receipt if one of the pool's `cleaning.folders` cannot be used.
+pub const FOLDERS_CHECK: &str = "remuda-folders";
 
 /// The explanation for a cleaning that fails because its receipt lacks [`OUTSIDE_PROCESSES_STEP`].
 pub const OUTSIDE_PROCESSES_UNSUPPORTED: &str = "cleaning.wait_for_processes needs an agent of release 0.6.0 or later";

@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! * Every change of state goes through [`next`], so a transition that it does not list never happens.
-//! * Available is reached only by `Admit` from Ready, and Cleaning leads to Ready only by `Pass`.
+//! * Available is reached only by `Admit` from Ready, and only if the worker's last run ended with `Pass`.
 
 mod display;
 mod extensions;
@@ -25,7 +25,7 @@ mod run;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use obligations::{HostHold, Obligations, Undo, UndoCommand};
-pub use obligations::{Obligation, ObligationKind, Source};
+pub use obligations::{HostSelection, Obligation, ObligationKind, Source};
 pub use operation::{AuditInfo, Drain, MoveOrigin, PendingMove, TargetState};
 pub use rare::RareFields;
 pub use reason::{Cause, MaintenanceReason, ReasonClass, RetiredReason};
@@ -37,7 +37,7 @@ pub use run::{AwaitedProcesses, Cleaning, ClosedRun, RunStage, StopOnly, Verdict
 pub enum StateKind {
     /// The agent is cleaning and checking the worker.
     Cleaning,
-    /// The worker is clean and healthy. The leader makes it Available unless it is cordoned.
+    /// The worker is free but not offered. If it is cordoned, it is cleaned before the leader makes it Available.
     Ready,
     /// The worker is free to be leased.
     Available,
@@ -76,7 +76,7 @@ pub enum Step {
     Spend,
     /// The leader makes a Ready worker Available.
     Admit,
-    /// A cordon moves an Available worker back to Ready.
+    /// A cordon moves an Available worker back to Ready, or a run that has left a cordoned worker alone ends.
     Withhold,
     /// The worker must be cleaned and checked again because its last check is outdated, it has been idle, another
     /// worker found leftovers, or its host rebooted.
@@ -157,8 +157,8 @@ pub const fn next(from: StateKind, step: Step) -> Option<StateKind> {
         (Ready, Step::Admit) => Some(Available),
         (Cleaning | Available | Busy | Maintenance | Lost | Retired, Step::Admit) => None,
 
-        (Available, Step::Withhold) => Some(Ready),
-        (Cleaning | Ready | Busy | Maintenance | Lost | Retired, Step::Withhold) => None,
+        (Available | Cleaning, Step::Withhold) => Some(Ready),
+        (Ready | Busy | Maintenance | Lost | Retired, Step::Withhold) => None,
 
         (Ready | Available, Step::Recheck) => Some(Cleaning),
         (Cleaning | Busy | Maintenance | Lost | Retired, Step::Recheck) => None,
@@ -195,7 +195,7 @@ mod tests {
                     Some(StateKind::Available) => assert_eq!((from, step), (StateKind::Ready, Step::Admit)),
                     Some(StateKind::Ready) => assert!(matches!(
                         (from, step),
-                        (StateKind::Cleaning, Step::Pass) | (StateKind::Available, Step::Withhold)
+                        (StateKind::Cleaning, Step::Pass | Step::Withhold) | (StateKind::Available, Step::Withhold)
                     )),
                     Some(StateKind::Busy) => assert_eq!((from, step), (StateKind::Available, Step::Acquire)),
                     Some(_) | None => {}

@@ -23,7 +23,7 @@ impl State {
         let workers = self.workers.range(first..).map(|(_, worker)| worker);
         let workers = workers.take_while(|worker| worker.id.pool == pool.id);
         let mut agents = workers.filter_map(|worker| self.agents.get(&worker.agent)).peekable();
-        agents.peek().is_some() && !agents.any(|agent| agent.is_host_measured(self.feature_level()))
+        agents.peek().is_some() && !agents.any(|agent| agent.is_host_measured(&pool.spec, self.feature_level()))
     }
 
     /// Returns the problems with agents' settings in the pools that `is_visible` selects. Unlike

@@ -84,4 +84,5 @@ codes! {
     PoolHasHosts,
     ResourceInUse,
     JobIdUsed,
+    OthersOrders,
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_registry::command::{OpenSession, WorkerPresence};
+use remuda_registry::limits::IDLE_HEALTH_LEVEL;
 use remuda_registry::worker::{Verdict, WorkerState};
 use remuda_registry::{AgentId, Command, Outcome, Request as Proposal, Revision, SessionId};
 use remuda_wire::convert::agent::{
@@ -230,16 +231,24 @@ impl AgentService {
 
     /// Builds the commands that clean and health-check Available workers again at their agent's request. An agent asks
     /// for this in its heartbeat if the root for jobs or a guarded path has changed since a worker was last cleaned.
+    /// An idle worker that the agent has found unhealthy is only checked.
     fn recheck_proposals(&self, heartbeat: &Heartbeat) -> Vec<Proposal> {
-        if heartbeat.recheck.is_empty() || !self.replica.node.has_minimum_level() {
+        if (heartbeat.recheck.is_empty() && heartbeat.unhealthy.is_empty()) || !self.replica.node.has_minimum_level() {
             return Vec::new();
         }
         self.replica.node.read(|state| {
-            let own = heartbeat.recheck.iter().filter_map(|id| state.worker(id));
-            let own = own.filter(|worker| worker.agent == heartbeat.agent);
-            let free = own.filter(|worker| matches!(worker.state, WorkerState::Available { .. }));
-            let commands = free.map(|worker| Command::RecheckWorker { worker: worker.id.clone(), token: worker.token });
-            commands.map(Proposal::unmarked).collect()
+            let available_token = |id| {
+                let own = state.worker(id).filter(|worker| worker.agent == heartbeat.agent)?;
+                matches!(own.state, WorkerState::Available { .. }).then_some(own.token)
+            };
+            let outdated = heartbeat.recheck.iter().filter_map(|id| Some((id.clone(), available_token(id)?)));
+            let rechecks = outdated.map(|(worker, token)| Command::RecheckWorker { worker, token });
+
+            // Replicas of an earlier release could not decode the command.
+            let unhealthy = heartbeat.unhealthy.iter().filter(|_| state.feature_level() >= IDLE_HEALTH_LEVEL);
+            let unhealthy = unhealthy.filter(|(id, token)| available_token(id) == Some(*token)).cloned();
+            let checks = unhealthy.map(|(worker, token)| Command::CheckWorker { worker, token });
+            rechecks.chain(checks).map(Proposal::unmarked).collect()
         })
     }
 

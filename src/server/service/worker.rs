@@ -3,11 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use remuda_registry::account::Scope;
 use remuda_registry::command::Operation;
+use remuda_registry::limits::OWN_ORDERS_LEVEL;
 use remuda_registry::refusal::Refusal;
+use remuda_registry::worker::Source;
 use remuda_registry::{Command, LogTime, Outcome, SessionId};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::obligation::{obligation_to_proto, source_from_proto};
+use remuda_wire::convert::obligation::{obligation_to_proto, source_for_hosts, source_from_proto};
 use remuda_wire::convert::request::build_registry_request;
 use remuda_wire::convert::worker::{
     OperatorRequest, drain_worker_from_proto, operator_command_from_proto, restrict_to_lease, state_filter_from_proto,
@@ -19,7 +22,7 @@ use tonic::Response;
 use super::call::calls;
 use super::middleware::Deadline;
 use super::{history, validate_read_options};
-use crate::access::About;
+use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::lists::pagination::query_hash;
 use crate::lists::worker_list::{self, WorkerList};
@@ -118,13 +121,29 @@ impl WorkerService {
             Ok(command) => (Some(command), Violations::default()),
             Err(found) => (None, found),
         };
+        let pool = source.map(|source| source.pool.as_str()).filter(|pool| !pool.is_empty());
         let source = source_from_proto(&mut found, source);
+        if let (Some(Command::Operate { worker, .. }), Some(pool)) = (&command, pool) {
+            found.require(pool == worker.pool.as_str(), "source.pool", "must be empty or the id of the worker's pool");
+        }
         let mut command = found.finish(command)?;
 
         if let (Command::Operate { operation, .. }, Some(source)) = (&mut command, source) {
+            let is_undo = matches!(operation, Operation::Uncordon | Operation::Resume);
+            let source = if is_undo { source } else { self.extend_to_hosts(source, pool) };
             *operation = Operation::WithSource { source, operation: Box::new(operation.clone()) };
         }
         Ok(command)
+    }
+
+    /// Makes an order that selects hosts also apply to their later workers, in `pool` or else in the caller's pools.
+    fn extend_to_hosts(&self, source: Source, pool: Option<&str>) -> Source {
+        let extended = self.replica.node.read(|state| {
+            let selection = source.selection().filter(|_| state.feature_level() >= OWN_ORDERS_LEVEL)?;
+            let pools = pool.map_or_else(|| access::caller().scope(state), |pool| Scope(vec![pool.into()]));
+            source_for_hosts(selection, pools)
+        });
+        extended.unwrap_or(source)
     }
 
     /// Proposes an operator action, and returns the parts of its response.

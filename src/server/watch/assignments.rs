@@ -9,17 +9,21 @@
 //! a message. They are then split into parts. Each part is built after the previous one has been sent, and only the
 //! last carries the new revision.
 //!
+//! The stream also tells the agent what to check on its idle workers, once for each version of a pool's settings.
+//!
 //! # Invariants
 //! * A replica that has not applied the session's revision sends nothing.
 //! * Once the session has ended, the stream ends with `SESSION_ENDED`.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use remuda_registry::limits::IDLE_HEALTH_LEVEL;
 use remuda_registry::refusal::Refusal;
-use remuda_registry::{AgentId, Revision, SessionId, State, WorkerId};
+use remuda_registry::{AgentId, PoolId, Revision, SessionId, State, WorkerId};
 use remuda_wire::convert::agent::worker_assignment_to_proto;
+use remuda_wire::convert::plan::idle_check_to_proto;
 use remuda_wire::v1;
 
 use crate::access::{self, About};
@@ -48,6 +52,10 @@ pub(crate) struct AssignmentStream {
     unsent: UnsentChanges,
     /// The revision up to which all changes have been sent, on this stream or an earlier one.
     sent: Revision,
+    /// For each of the agent's pools, the version of the settings whose idle checks were sent, or zero.
+    sent_checks: BTreeMap<PoolId, u64>,
+    /// The time from which `sent_checks` is compared with the pools again.
+    next_checks_due: Instant,
     first: bool,
     /// Whether the agent accepts less frequent keepalive (progress) messages on this stream when its heartbeat interval
     /// grows.
@@ -82,6 +90,7 @@ impl AssignmentStream {
         let workers = found?;
         let keys = workers.iter().cloned().map(Key::Worker).chain([Key::Session(session)]).collect();
         let inbox = replica.hub.inbox(keys);
+        let sent_checks = workers.iter().map(|worker| (worker.pool.clone(), 0)).collect();
         let unsent = UnsentChanges { workers: workers.into(), through: replica.hub.head() };
         Ok(Self {
             callbacks: replica.callbacks.subscribe(&agent),
@@ -91,6 +100,8 @@ impl AssignmentStream {
             inbox,
             unsent,
             sent,
+            sent_checks,
+            next_checks_due: Instant::now(),
             first: true,
             adaptive_progress: false,
             next_message_due: Instant::now(),
@@ -197,6 +208,26 @@ impl AssignmentStream {
             more,
             progress_interval,
             callbacks: self.callbacks.take(),
+            idle_checks: self.changed_idle_checks(&mut portion),
+        })
+    }
+
+    /// Returns the idle checks that the agent does not have yet, as far as they fit into the message.
+    fn changed_idle_checks(&mut self, portion: &mut MessageBudget) -> Vec<v1::IdleCheck> {
+        if Instant::now() < self.next_checks_due {
+            return Vec::new();
+        }
+        self.next_checks_due = Instant::now() + MIN_PROGRESS_INTERVAL;
+
+        self.replica.node.read(|state| {
+            let level = state.feature_level();
+            let agent = state.agent(&self.agent).filter(|agent| !agent.is_custom() && level >= IDLE_HEALTH_LEVEL);
+            let changed = self.sent_checks.iter_mut().filter_map(|(pool, sent)| {
+                let pool = state.pool(pool).filter(|pool| pool.generation != *sent)?;
+                let check = idle_check_to_proto(pool, agent?.is_host_measured(&pool.spec, level));
+                portion.try_reserve(&check).then(|| *sent = pool.generation).map(|()| check)
+            });
+            changed.collect()
         })
     }
 

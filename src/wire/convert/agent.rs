@@ -20,7 +20,8 @@ use crate::{name, reasons, v1};
 /// The name of the capability to run jobs' commands. An agent with the setting `commands = false` lists it among the
 /// capabilities that it lacks.
 pub const COMMANDS_CAPABILITY: &str = remuda_registry::agent::COMMANDS_CAPABILITY;
-/// The name of the capability that an agent with `commands = false` lists if it has `measure_host = true`.
+/// The name of the capability that an agent with `commands = false` lists if it has `measure_host = true`. With
+/// `measure_host = false`, it lists it as missing.
 pub const MEASURE_HOST_CAPABILITY: &str = remuda_registry::agent::MEASURE_HOST_CAPABILITY;
 
 /// Parses an agent ID.
@@ -168,6 +169,8 @@ pub struct Heartbeat {
     /// The workers that the agent wants cleaned and health-checked again, because the root file system for jobs has
     /// changed since their last cleaning.
     pub recheck: Vec<WorkerId>,
+    /// The idle workers that have failed a check, each with its fencing token at that time.
+    pub unhealthy: Vec<(WorkerId, Token)>,
     /// The detached (background) jobs whose results nobody has read, each identified by its lease's fencing token
     /// (epoch).
     pub unread_results: BTreeSet<Token>,
@@ -206,10 +209,15 @@ pub fn heartbeat_from_proto(request: &v1::HeartbeatRequest) -> Result<Heartbeat,
         names.filter_map(|(at, worker)| found.take(format_args!("{field}[{at}]"), name::worker(worker))).collect()
     });
 
+    found.require(request.unhealthy.len() <= most, "unhealthy", "must have at most 1000 entries");
+    let parse =
+        |(worker, token): (&String, &u64)| Some((found.take("unhealthy", name::worker(worker))?, Token(*token)));
+    let unhealthy = request.unhealthy.iter().take(most).filter_map(parse).collect();
+
     let is_bounded = request.unread_results.len() <= UNREAD_RESULTS_MAX;
     found.require(is_bounded, "unread_results", format_args!("must have at most {UNREAD_RESULTS_MAX} entries"));
     let unread_results = request.unread_results.iter().take(UNREAD_RESULTS_MAX).copied().map(Token).collect();
-    found.finish(agent.map(|agent| Heartbeat { agent, session, progress, retired, recheck, unread_results }))
+    found.finish(agent.map(|agent| Heartbeat { agent, session, progress, retired, recheck, unhealthy, unread_results }))
 }
 
 /// Validates a `ReportCleaning` request and converts it to a registry command.
@@ -253,6 +261,10 @@ pub fn worker_assignment_to_proto(state: &State, id: &WorkerId, now: LogTime) ->
         plan.wait_for_processes = settings.is_some_and(|(_, spec)| spec.waits_for_processes(state.feature_level()));
         plan.starts_after_processes = worker.awaited_processes().is_some_and(|awaited| awaited.until > now);
 
+        if worker.only_checks() && worker.stop_only().is_none() {
+            plan.steps.clear();
+            plan.wait_for_processes = false;
+        }
         if state.agent(&worker.agent).is_some_and(Agent::is_custom) {
             plan.steps.retain(|step| matches!(step.kind(), v1::step::Kind::Hook | v1::step::Kind::Reset));
         }

@@ -92,11 +92,11 @@ pub(super) fn fault_rules_from_proto(violations: &mut Violations, given: Option<
 }
 
 /// Reads two options from a pool's protobuf settings: whether jobs' reports of unfit workers are only advisory, and
-/// whether health probes that fail on many workers may be suspended. Suspension is off if the `breaker` section is
-/// missing or sets `suspend_probes` to `false`.
+/// whether health probes that fail on many workers may be suspended. Suspension is off unless `breaker.suspend_probes`
+/// is `true`.
 pub(crate) fn failure_options_from_proto(spec: &v1::PoolSpec) -> FailureOptions {
     FailureOptions {
-        never_suspend_probes: !spec.breaker.is_some_and(|breaker| breaker.suspend_probes.unwrap_or(true)),
+        never_suspend_probes: !spec.breaker.is_some_and(|breaker| breaker.suspend_probes()),
         advisory_declarations: spec.faults.as_ref().is_some_and(|faults| faults.advisory_declarations),
     }
 }

@@ -28,6 +28,11 @@ pub(super) fn health_from_proto(violations: &mut Violations, health: &v1::Health
     spec.plan.check_timeout = given.unwrap_or(spec.plan.check_timeout);
 }
 
+/// Returns `true` if a host's measurements meet a pool's thresholds.
+pub fn meets_thresholds(health: &v1::HealthSettings, measures: &v1::Measures) -> bool {
+    thresholds_from_proto(health).are_met_by(&host_measurements_from_proto(measures))
+}
+
 fn thresholds_from_proto(health: &v1::HealthSettings) -> Thresholds {
     let default = Thresholds::default();
     let to_u64 = |value: Option<u32>| value.map(u64::from);

@@ -125,6 +125,7 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
         Command::Admit { worker, token }
         | Command::BeginIdleCheck { worker, token }
         | Command::RecheckWorker { worker, token }
+        | Command::CheckWorker { worker, token }
         | Command::RetryWorker { worker, token }
         | Command::GiveUpWorker { worker, token }
         | Command::RemoveWorker { worker, token } => {

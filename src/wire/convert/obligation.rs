@@ -1,8 +1,12 @@
 //! Converts a worker's obligations, and the sources of operator actions, to and from protobuf.
 
+use std::sync::Arc;
+
 use remuda_registry::LogTime;
-use remuda_registry::selector::Selector;
-use remuda_registry::worker::{Obligation, ObligationKind, Source};
+use remuda_registry::account::Scope;
+use remuda_registry::job::HOST_LABEL;
+use remuda_registry::selector::{Condition, Selector};
+use remuda_registry::worker::{HostSelection, Obligation, ObligationKind, Source};
 
 use super::worker::maintenance_reason_to_proto;
 use super::{Violations, duration, limits};
@@ -51,10 +55,11 @@ fn source_to_proto(source: &Source) -> v1::Source {
         Source::Unknown => (source::Kind::Unspecified, ""),
         Source::Worker => (source::Kind::Worker, ""),
         Source::Selection(selection) => (source::Kind::Selection, &**selection),
+        Source::Host(host) => (source::Kind::Selection, &*host.text),
         Source::Job => (source::Kind::Job, ""),
         Source::System => (source::Kind::System, ""),
     };
-    v1::Source { kind: kind.into(), selection: selection.to_owned() }
+    v1::Source { kind: kind.into(), selection: selection.to_owned(), pool: String::new() }
 }
 
 /// Validates the source of an operator's request. Returns `None` if the request has none.
@@ -79,6 +84,15 @@ pub fn source_from_proto(violations: &mut Violations, source: Option<&v1::Source
     }
 }
 
+/// Returns the source with which the later workers of a host inherit an order, or `None` unless `selection` is a
+/// selector that names hosts. `pools` are those that the order may reach.
+pub fn source_for_hosts(selection: &Arc<str>, pools: Scope) -> Option<Source> {
+    let selector = crate::selector::parse(selection).ok()?;
+    let mut requirements = selector.requirements.iter();
+    let names_hosts = requirements.any(|it| &*it.key == HOST_LABEL && matches!(it.condition, Condition::In(_)));
+    names_hosts.then(|| Source::Host(Arc::new(HostSelection { text: selection.clone(), selector, pools })))
+}
+
 /// Returns the source of an action on all workers that match `selector`. The order of its requirements and its spacing
 /// make no difference, and a long one is abbreviated with a hash.
 pub fn source_for_selector(selector: &Selector) -> v1::Source {
@@ -89,7 +103,7 @@ pub fn source_for_selector(selector: &Selector) -> v1::Source {
         selection.truncate(selection.floor_char_boundary(limits::TEXT_BYTES_MAX - suffix.len()));
         selection.push_str(&suffix);
     }
-    v1::Source { kind: source::Kind::Selection.into(), selection }
+    v1::Source { kind: source::Kind::Selection.into(), selection, pool: String::new() }
 }
 
 #[cfg(test)]
@@ -128,7 +142,10 @@ mod tests {
         let too_long = "x".repeat(257);
         for (kind, selection) in cases.into_iter().chain([(source::Kind::Selection, too_long.as_str())]) {
             let mut violations = Violations::default();
-            source_from_proto(&mut violations, Some(&v1::Source { kind: kind.into(), selection: selection.into() }));
+            source_from_proto(
+                &mut violations,
+                Some(&v1::Source { kind: kind.into(), selection: selection.into(), pool: String::new() }),
+            );
             assert!(violations.finish(Some(())).is_err(), "{kind:?} {selection:?}");
         }
     }

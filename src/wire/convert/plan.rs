@@ -119,6 +119,20 @@ fn step_kind_to_proto(kind: &StepKind) -> v1::step::Kind {
     }
 }
 
+/// Builds the checks that an agent keeps running on a pool's idle workers. `is_measured` says whether the thresholds
+/// apply to that agent.
+pub fn idle_check_to_proto(pool: &remuda_registry::pool::Pool, is_measured: bool) -> v1::IdleCheck {
+    let mut thresholds = health::health_to_proto(&pool.spec);
+    let mut probes = std::mem::take(&mut thresholds.probes);
+    mark_templates(&mut [], &mut probes);
+    v1::IdleCheck {
+        pool: crate::name::pool_name(&pool.id),
+        probes,
+        thresholds: is_measured.then_some(thresholds),
+        folders: pool.spec.plan.folders.clone(),
+    }
+}
+
 /// Validates and converts the health probes in a pool's settings.
 pub(super) fn probes_from_proto(violations: &mut Violations, field: &str, probes: &[v1::Probe]) -> Vec<Probe> {
     probes

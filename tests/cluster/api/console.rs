@@ -273,7 +273,7 @@ async fn check_action_epoch(cluster: &Cluster, key: &LeaseKey) -> Result<()> {
     let given = order(key.epoch)?;
     ensure!(given.status == 200, "{given:?}");
     wait_for_state(&cluster.client, &key.worker.to_string(), State::Maintenance).await?;
-    Terminal::of(cluster)?.ok(&["worker", "resume", &key.worker.to_string()]).await?;
+    Terminal::of(cluster)?.ok(&["worker", "resume", &key.worker.to_string(), "--actor", ""]).await?;
     Ok(())
 }
 

@@ -433,7 +433,12 @@ async fn check_probe_suspension(cluster: &Cluster, fake_agent: &FakeAgent) -> Re
     let probes = vec![v1::Probe { name: "db".into(), action, ..Default::default() }];
     let spec = v1::PoolSpec {
         health: Some(v1::HealthSettings { probes, ..Default::default() }),
-        breaker: Some(v1::BreakerSettings { share_permille: Some(1), workers: Some(1), ..Default::default() }),
+        breaker: Some(v1::BreakerSettings {
+            suspend_probes: Some(true),
+            share_permille: Some(1),
+            workers: Some(1),
+            ..Default::default()
+        }),
         ..Default::default()
     };
     let changed = v1::UpdatePoolRequest {

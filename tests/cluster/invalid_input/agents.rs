@@ -119,6 +119,7 @@ fn heartbeat(world: &Fixture, base: Value) -> Method {
     let (run, stale_run) = world.runs;
     let many = Value::Array((0..1_001).map(|_| json!({"worker": CLEANING, "run": 1, "phase": 1})).collect());
     let names = Value::Array((0..1_001).map(|_| RETIRED.into()).collect());
+    let many_unhealthy = (0..1_001).map(|at| (format!("pools/table/workers/w{at}"), 1)).collect();
     let started = |worker: &str, run: u64| json!([{"worker": worker, "run": run, "phase": "PHASE_STARTED"}]);
     let quiet = "/nothing";
     let whole = json!([{"worker": CLEANING, "run": run, "phase": "PHASE_STARTED"}]);
@@ -139,6 +140,8 @@ fn heartbeat(world: &Fixture, base: Value) -> Method {
         .invalid_alone("progress", &["progress[0].phase"], [0, 99, -1].map(|phase| with("phase", phase.into())))
         .invalid_alone("recheck", &["recheck"], [names.clone()])
         .invalid_alone("recheck", &["recheck[0]"], [json!(["w-1"]), json!([""])])
+        .invalid_alone("unhealthy", &["unhealthy"], [json!({"w-1": 1}), json!({"": 1}), many_unhealthy])
+        .answers(quiet, Value::Null, &[("unhealthy", json!({CLEANING: 1, "pools/table/workers/nobody": 1}))])
         .invalid_alone("unread_results", &["unread_results"], [json!(vec![1; 33])])
         .invalid_alone("retired", &["retired"], [names])
         .invalid_alone("retired", &["retired[0]"], ["", "w-1"].map(|name| json!([name])))

@@ -18,6 +18,7 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
             .invalid_alone("source.kind", &["source.kind"], [3.into(), 4.into(), 99.into()])
             .invalid_alone("source.kind", &["source.selection"], [2.into()])
             .invalid_alone("source.selection", &["source.selection"], ["host=h".into()])
+            .invalid_alone("source.pool", &["source.pool"], ["other".into(), "pools/table".into()])
     };
     let retired = || ("name", Value::from(RETIRED));
     let now = "a flag";

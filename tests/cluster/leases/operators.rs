@@ -47,8 +47,10 @@ fn a_cordoned_worker_is_not_leased_until_it_is_uncordoned() {
         ensure!(other == "w-2", "the cordoned worker was leased");
         let none = ["acquire", "--pool", "default", "--job", "second"];
         terminal.fails(5, "NO_AVAILABLE_WORKER", &none).await?;
-        let answer = terminal.json(&["worker", "uncordon", "w-1"]).await?;
+        terminal.fails(4, "OTHERS_ORDERS", &["worker", "uncordon", "w-1"]).await?;
+        let answer = terminal.json(&["worker", "uncordon", "w-1", "--actor", "me"]).await?;
         ensure!(answer["worker"]["cordon"].is_null() && !state(&answer).is_empty(), "{answer}");
+        wait_for_state(&cluster.client, "pools/default/workers/w-1", State::Available).await?;
         // Use a short TTL, because a drain waits for the time that was already granted.
         let (id, _) = acquire_for(&terminal, "second", "4s").await?;
         ensure!(id == "w-1", "{id} was leased");
@@ -78,7 +80,8 @@ async fn check_drain(cluster: &Cluster, terminal: &Terminal) -> Result<()> {
     ensure!(out.maintenance.as_ref().is_some_and(|why| why.reason == "OPERATOR"), "{out:?}");
     ensure!(cause(cluster, &name("w-2")).await? == "DRAINED");
     terminal.fails(4, "LEASE_ENDED", &["renew", "w-2"]).await?;
-    for args in [["worker", "uncordon", "w-1"], ["worker", "resume", "w-2"], ["worker", "uncordon", "w-2"]] {
+    terminal.ok(&["worker", "uncordon", "w-1", "--actor", "me"]).await?;
+    for args in [["worker", "resume", "w-2"], ["worker", "uncordon", "w-2"]] {
         terminal.ok(&args).await?;
     }
     cluster.all_available().await?;
@@ -92,7 +95,7 @@ async fn check_maintenance(cluster: &Cluster, terminal: &Terminal) -> Result<()>
     ensure!(state(&answer) == "STATE_MAINTENANCE", "{answer}");
     let maintenance = &answer["worker"]["maintenance"];
     ensure!(maintenance["actor"] == "me" && maintenance["actorReason"] == "new disk", "{answer}");
-    let answer = terminal.json(&["worker", "resume", "w-1"]).await?;
+    let answer = terminal.json(&["worker", "resume", "w-1", "--actor", "me"]).await?;
     ensure!(!["", "STATE_MAINTENANCE"].contains(&state(&answer)), "{answer}");
     cluster.all_available().await?;
 

@@ -102,17 +102,22 @@ impl Model<'_> {
             worker.agent = fact.agent;
         }
 
+        // A cordoned worker may be left alone, and is then retired by the cleaning that follows the cordon.
+        let uses = worker.uses;
+        let is_worn_out = fact.pool == self.interned.fake_agent_pool && uses >= FAKE_AGENT_MAX_USES;
+        let has_passed = to == Available || (to == Ready && worker.state == Cleaning && !worker.cordoned);
+        self.require(!(is_worn_out && has_passed), fact, || {
+            format!("after {uses} leases, of which it may have no more")
+        });
+
         match to {
             Busy => self.lease(fact, &mut worker),
             Cleaning => self.clean(fact, &mut worker),
             Ready if worker.state == Cleaning => {
                 let open = worker.run;
                 let run = fact.run;
-                let uses = worker.uses;
                 self.require(open == run, fact, || format!("by run {run}, though {open} is open"));
                 self.require(worker.next.is_none(), fact, || "though it was ordered out of use".to_owned());
-                let is_worn_out = fact.pool == self.interned.fake_agent_pool && uses >= FAKE_AGENT_MAX_USES;
-                self.require(!is_worn_out, fact, || format!("after {uses} leases, of which it may have no more"));
                 (worker.passed, worker.run) = (fact.run, 0);
             }
             Available => {

@@ -8,12 +8,11 @@ use remuda_tests::guarantees::history::{Answer, Call, Condition, Effect};
 use remuda_wire::v1::{self, ResponseHeader};
 
 use super::{SimulatedClient, responses};
+use crate::cluster::operator_actions::{ACTOR, NEMESIS_REASON};
 use crate::history::observations::Detail;
 use crate::plan::pools::short_name;
 use crate::workload::generator::{OPERATORS, Role};
 
-/// The actor name sent with operator actions.
-const ACTOR: &str = "operator";
 /// How many times to try restoring a worker. The end of the run restores any that remain.
 const MAX_RESTORE_ATTEMPTS: u32 = 5;
 /// The longest time that a worker stays out of service, in milliseconds. More would starve the other clients.
@@ -90,7 +89,10 @@ impl SimulatedClient {
 
     /// Records a drain's deadline, unless another action has already replaced the drain.
     fn record_drain(&self, revision: u64, worker: &v1::Worker) -> Result<()> {
-        let ours = worker.cordon.as_ref().filter(|cordon| cordon.actor == ACTOR && cordon.drain_deadline_ms > 0);
+        let ours = worker
+            .cordon
+            .as_ref()
+            .filter(|cordon| cordon.actor == ACTOR && cordon.reason != NEMESIS_REASON && cordon.drain_deadline_ms > 0);
         let Some(cordon) = ours else { return Ok(()) };
         let worker = short_name(&worker.name);
         let until = cordon.drain_deadline_ms;

@@ -14,13 +14,12 @@ use remuda_wire::v1::{self, worker::State};
 
 use super::limits;
 use crate::cluster::HolderLauncher;
+use crate::cluster::operator_actions::ACTOR;
 use crate::history::RequestInfo;
 use crate::plan::handover::Revocation;
 use crate::plan::seed::RandomStream;
 use crate::workload::load::Load;
 
-/// The actor name sent with the clients' operator actions.
-const ACTOR: &str = "revoker";
 /// The pause between two reads of the worker.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The range of time from a holder's start until its lease is taken, in milliseconds.

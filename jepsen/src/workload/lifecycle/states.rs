@@ -250,14 +250,12 @@ pub(super) async fn lease_only(stage: &mut Stage) -> Step {
     expect(is_delayed(stage, "renamed").await?, "a renamed resource is cleaned without waiting for its holder")
 }
 
-/// A worker whose last check is older than `ready_max_age` is checked again before it is offered.
+/// A worker that has been cordoned is cleaned and checked again before it is offered.
 pub(super) async fn old_receipt(stage: &mut Stage) -> Step {
-    stage.create(v1::PoolSpec { ready_max_age: Some(SHORT), ..Stage::settings() }, &["a"]).await?;
+    stage.create(Stage::settings(), &["a"]).await?;
     stage.write(v1::CordonWorkerRequest { name: stage.name("a"), ..Default::default() }).await?;
-    let cordoned_at = stage.read("a").await?.0.since_log_ms;
-    stage.wait_until_after("a", cordoned_at + SHORT_MS * 3 / 2).await?;
     stage.write(v1::UncordonWorkerRequest { name: stage.name("a"), ..Default::default() }).await?;
-    stage.expect_change("a", Ready, Cleaning, "a cordon that outlasted its last check").await
+    stage.expect_change("a", Ready, Cleaning, "the end of a cordon").await
 }
 
 /// Free workers are cleaned again when their pool's root changes, and lease-only ones when any part of its plan does.

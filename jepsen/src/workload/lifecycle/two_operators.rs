@@ -12,8 +12,18 @@ const HOST: &str = "host=h";
 
 fn source_to_proto(source: &OrderSource) -> v1::Source {
     match source {
-        OrderSource::Worker => v1::Source { kind: source::Kind::Worker.into(), selection: String::new() },
-        OrderSource::Selection(text) => v1::Source { kind: source::Kind::Selection.into(), selection: text.clone() },
+        OrderSource::Worker => v1::Source { kind: source::Kind::Worker.into(), ..Default::default() },
+        OrderSource::Selection(text) => {
+            v1::Source { kind: source::Kind::Selection.into(), selection: text.clone(), pool: String::new() }
+        }
+    }
+}
+
+/// Returns the operator who chooses workers in this way. The other scripts name workers, and send no actor.
+fn actor_of(source: &OrderSource) -> String {
+    match source {
+        OrderSource::Worker => String::new(),
+        OrderSource::Selection(text) => format!("operator of {text}"),
     }
 }
 
@@ -21,10 +31,11 @@ fn source_to_proto(source: &OrderSource) -> v1::Source {
 async fn order(stage: &Stage, worker: &str, obligation: Obligation, given: OrderSource) -> Step {
     let name = stage.name(worker);
     let source = Some(source_to_proto(&given));
+    let actor = actor_of(&given);
     let header = if obligation == Obligation::Cordon {
-        stage.write(v1::CordonWorkerRequest { name: name.clone(), source, ..Default::default() }).await?.header
+        stage.write(v1::CordonWorkerRequest { name: name.clone(), source, actor, ..Default::default() }).await?.header
     } else {
-        stage.write(v1::SetMaintenanceRequest { name: name.clone(), source, ..Default::default() }).await?.header
+        stage.write(v1::SetMaintenanceRequest { name: name.clone(), source, actor, ..Default::default() }).await?.header
     };
 
     let revision = revision_of(header)?;
@@ -36,6 +47,7 @@ async fn end_service(stage: &Stage, worker: &str) -> Step {
     let name = stage.name(worker);
     let host = OrderSource::Selection(HOST.into());
     let source = Some(source_to_proto(&host));
+    let actor = actor_of(&host);
     let read = stage.request(v1::GetWorkerRequest { name: name.clone(), read: None }).await?;
     stage.record(&Detail::Revoking {
         worker: short_name(&name),
@@ -43,8 +55,15 @@ async fn end_service(stage: &Stage, worker: &str) -> Step {
         source: Some(host),
     })?;
 
-    stage.write(v1::ResumeWorkerRequest { name: name.clone(), source: source.clone(), ..Default::default() }).await?;
-    stage.write(v1::UncordonWorkerRequest { name, source, ..Default::default() }).await?;
+    stage
+        .write(v1::ResumeWorkerRequest {
+            name: name.clone(),
+            source: source.clone(),
+            actor: actor.clone(),
+            ..Default::default()
+        })
+        .await?;
+    stage.write(v1::UncordonWorkerRequest { name, source, actor, ..Default::default() }).await?;
     finish_cleaning(stage, worker).await
 }
 

@@ -50,6 +50,7 @@ impl SessionManager {
                 Err(refusal) => (String::new(), refusal),
             };
 
+            self.workers.idle.pause();
             if error.is(SESSION_ENDED.name) {
                 return SessionEnd::Ended;
             }
@@ -108,6 +109,7 @@ impl SessionManager {
     ) {
         failpoint::hit("agent.session.before_take");
         let (revision, term) = stood_at(message.header.as_ref());
+        self.workers.idle.observe(message);
         for message in &message.assignments {
             let Some(handle) = self.workers.handle(&message.worker) else {
                 tracing::warn!(

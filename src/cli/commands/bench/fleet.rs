@@ -305,6 +305,7 @@ impl SimulatedAgent {
         };
         v1::HeartbeatRequest {
             recheck: Vec::new(),
+            unhealthy: Default::default(),
             unread_results: Vec::new(),
             agent_id: self.open_request.agent_id.clone(),
             session,

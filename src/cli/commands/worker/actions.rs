@@ -17,7 +17,7 @@ use remuda_wire::v1::obligation::Kind;
 use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{self, GetWorkerRequest, ListWorkersRequest, ListWorkersResponse, Source, Then, Worker};
 
-use super::undo::{Undo, UndoReport};
+use super::undo::UndoReport;
 use crate::args::{AfterDrainArg, Context, DrainArgs, WorkerOperationArgs};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
@@ -48,47 +48,26 @@ pub(crate) enum WorkerAction {
 }
 
 impl WorkerAction {
-    /// Returns `true` if this action makes sense in the worker's current state. For example, only a cordoned worker can
-    /// be uncordoned. This filters the workers that were selected by host or labels instead of by name.
+    /// Returns `true` if this action may concern the worker, which was selected by its host or labels. The cluster
+    /// decides what an undo removes, so this only spares it the requests that cannot remove anything.
     fn applies_to(self, worker: &Worker) -> bool {
-        let is_pending = worker.cordon.as_ref().is_some_and(|cordon| !cordon.then.is_empty() && cordon.then != "READY");
+        let has = |kinds: &[Kind]| worker.obligations.iter().any(|it| kinds.contains(&it.kind()));
+        let has_order = has(&[Kind::Cordon, Kind::Drain, Kind::Maintenance, Kind::Hold])
+            || (has(&[Kind::Retirement]) && !is_retired_for_good(worker));
         match (self, worker.state()) {
             (Self::ConfirmStopped, _) => worker.handover.is_some(),
             (Self::Release, state) => state == State::Lost || may_return(worker),
-            (Self::Uncordon, State::Retired) => may_return(worker) && worker.cordon.is_some(),
-            (Self::Resume, State::Retired) => may_return(worker) && Undo::Resume.finds_any_order(worker),
+            (Self::Uncordon, _) => has_order,
+            (Self::Resume, _) => {
+                has_order || has(&[Kind::FailedCheck, Kind::Quarantine]) || is_free_and_lease_only(worker)
+            }
             (_, State::Retired) => self.suspends_service() && may_return(worker),
-            (Self::Uncordon, _) => worker.cordon.is_some(),
-            (Self::Resume, State::Available | State::Ready) => is_free_and_lease_only(worker),
-            (Self::Resume, state) => state == State::Maintenance || is_pending,
             _ => true,
         }
     }
 
-    fn undo(self) -> Option<Undo> {
-        match self {
-            Self::Uncordon => Some(Undo::Uncordon),
-            Self::Resume => Some(Undo::Resume),
-            _ => None,
-        }
-    }
-
-    /// Splits the workers of a selection into those that get this action and the others.
-    ///
-    /// If the selection has given orders that this action takes back, the other reasons for keeping a worker out stay.
-    fn partition(self, workers: Vec<Worker>, source: &Source) -> (Vec<Worker>, Vec<Worker>) {
-        let Some(undo) = self.undo() else { return workers.into_iter().partition(|worker| self.applies_to(worker)) };
-
-        let has_ordered = workers.iter().any(|worker| !is_retired_for_good(worker) && undo.finds_order(worker, source));
-        workers.into_iter().partition(|worker| {
-            if undo.finds_order(worker, source) {
-                true
-            } else if has_ordered {
-                undo.finds_order_without_source(worker) || (undo == Undo::Resume && is_free_and_lease_only(worker))
-            } else {
-                self.applies_to(worker)
-            }
-        })
+    fn is_undo(self) -> bool {
+        matches!(self, Self::Uncordon | Self::Resume)
     }
 
     /// Returns `true` if this action takes a worker out of service without retiring it.
@@ -250,11 +229,22 @@ async fn send_action_to_workers(
     args: &WorkerOperationArgs,
     action: WorkerAction,
 ) -> Result<(Vec<ActionResponse>, Option<Failure>), Failure> {
-    let Targets { source, workers, skipped } = resolve_target_workers(client, args, action).await?;
+    let Targets { source, mut workers, skipped } = resolve_target_workers(client, args, action).await?;
     let is_refused = |result: &Result<_, Error>| result.as_ref().is_err_and(|it| it.is(reasons::WRONG_STATE.name));
     let mut responses = Vec::new();
     let mut first_failure = None;
-    for worker in workers.values() {
+    let mut report = UndoReport::default();
+    let mut known: BTreeSet<_> = workers.keys().cloned().collect();
+    let mut may_have_missed_workers = args.workers.is_empty() && action.suspends_service();
+    loop {
+        // A worker that has joined a host before its first worker got the order has not inherited it.
+        if workers.is_empty() && std::mem::take(&mut may_have_missed_workers) {
+            let selected = list_selected_workers(client, args).await?.into_iter();
+            let joined = selected.filter(|worker| action.applies_to(worker) && known.insert(worker.name.clone()));
+            workers.extend(joined.map(|worker| (worker.name.clone(), worker)));
+        }
+        let Some((_, worker)) = &workers.pop_first() else { break };
+
         let name = short_name(&worker.name);
         let result = action.send(client, worker, args, &source).await;
         if is_refused(&result) && worker.state() == State::Retired && !matches!(action, WorkerAction::Release) {
@@ -274,6 +264,10 @@ async fn send_action_to_workers(
                 }
                 responses.push(response);
             }
+            Err(error) if error.is(reasons::OTHERS_ORDERS.name) => {
+                let current = client.request(GetWorkerRequest { name: worker.name.clone(), read: None }).await?;
+                report.add_refused(&current.worker.unwrap_or_default(), error);
+            }
             // The cluster is unreachable, so stop instead of timing out again for every remaining worker.
             Err(error) if !error.is_from_cluster() => {
                 first_failure = Some(error.into());
@@ -284,11 +278,10 @@ async fn send_action_to_workers(
         }
     }
 
-    if action.undo().is_some() {
-        let mut report = UndoReport::default();
+    if action.is_undo() {
         responses.iter().for_each(|response| report.add(&response.worker, &response.removed));
         skipped.iter().for_each(|worker| report.add(worker, &[]));
-        report.print();
+        first_failure = first_failure.or(report.finish());
     }
     Ok((responses, first_failure))
 }
@@ -341,7 +334,7 @@ async fn resolve_target_workers(
         }
 
         let source = selection_source(args)?;
-        let (targets, skipped) = action.partition(workers, &source);
+        let (targets, skipped): (Vec<_>, Vec<_>) = workers.into_iter().partition(|worker| action.applies_to(worker));
         if targets.is_empty() && skipped.iter().all(|worker| worker.state() == State::Retired) {
             let names = skipped.iter().map(|worker| short_name(&worker.name).to_owned());
             let names = formatting::join_names_with_limit(names, MAX_LISTED_NAMES);
@@ -366,17 +359,17 @@ async fn resolve_target_workers(
         }
         targets.insert(name.clone(), Worker { name, ..Default::default() });
     }
-    let source = Source { kind: v1::source::Kind::Worker.into(), selection: String::new() };
+    let source = Source { kind: v1::source::Kind::Worker.into(), ..Source::default() };
     Ok(Targets { source, workers: targets, skipped: Vec::new() })
 }
 
-/// Returns the source of an action with `--host` or `--selector`. `--pool` only narrows a selection, so it is not a
-/// part of the source, and a host's orders can be undone one pool at a time.
+/// Returns the source of an action with `--host` or `--selector`.
 fn selection_source(args: &WorkerOperationArgs) -> Result<Source, Failure> {
     let selector = names::build_selector(args.host.as_deref(), args.selector.as_deref().unwrap_or_default())?;
     let selector =
         remuda_wire::selector::parse(&selector).map_err(|error| Failure::usage(format!("--selector: {error}")))?;
-    Ok(source_for_selector(&selector))
+    let pool = args.pool.as_deref().unwrap_or_default();
+    Ok(Source { pool: pool.strip_prefix("pools/").unwrap_or(pool).to_owned(), ..source_for_selector(&selector) })
 }
 
 pub(super) async fn list_selected_workers(client: &Client, args: &WorkerOperationArgs) -> Result<Vec<Worker>, Failure> {

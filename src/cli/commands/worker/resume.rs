@@ -1,4 +1,4 @@
-//! The `remuda worker resume --free` command, which cleans free workers again and revokes nothing.
+//! The `remuda worker resume --free` command, which cleans free workers without orders again and revokes nothing.
 
 use remuda_wire::reasons;
 use remuda_wire::v1::ResumeWorkerRequest;
@@ -11,7 +11,7 @@ use crate::error::Failure;
 use crate::output::formatting::{format_worker_state, join_names_with_limit, short_name};
 use crate::output::streams::print_note;
 
-/// Cleans the selected workers that are free, and names the others.
+/// Cleans the selected workers that are free and have no orders, and names the others.
 pub(super) async fn resume_free_workers(context: &Context, args: &WorkerOperationArgs) -> Result<(), Failure> {
     let client = context.client()?;
     let workers = list_selected_workers(&client, args).await?;
@@ -25,6 +25,10 @@ pub(super) async fn resume_free_workers(context: &Context, args: &WorkerOperatio
         let name = short_name(&worker.name);
         if !matches!(worker.state(), State::Ready | State::Available) {
             skipped.push(format!("{name} ({})", format_worker_state(worker.state())));
+            continue;
+        }
+        if worker.cordon.is_some() {
+            skipped.push(format!("{name} (cordoned)"));
             continue;
         }
 

@@ -1,51 +1,16 @@
-//! Chooses the workers for `uncordon` and `resume` on a selection, and reports what these commands have changed.
-//!
-//! The cluster decides which obligations to remove from each worker. Only the client sees the whole selection, so it
-//! decides whether that selection has ordered anything.
+//! Reports what `uncordon` and `resume` have changed. The cluster decides which obligations they remove.
 
 use std::collections::BTreeMap;
 
+use remuda_client::Error;
 use remuda_wire::v1::obligation::Kind;
 use remuda_wire::v1::worker::State;
-use remuda_wire::v1::{Obligation, Source, Worker, source};
+use remuda_wire::v1::{Obligation, Worker};
 
 use super::actions::{MAX_LISTED_NAMES, is_retired_for_good};
+use crate::error::Failure;
 use crate::output::formatting::{join_names_with_limit, short_name};
 use crate::output::{obligations, streams};
-
-/// The commands that remove obligations.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Undo {
-    Uncordon,
-    Resume,
-}
-
-impl Undo {
-    /// Returns `true` if the worker has an order from `source` that this command takes back.
-    pub(super) fn finds_order(self, worker: &Worker, source: &Source) -> bool {
-        worker.obligations.iter().any(|order| order.source.as_ref() == Some(source) && self.ends_order(order, worker))
-    }
-
-    /// Returns `true` if the worker has an order without a source that this command takes back.
-    pub(super) fn finds_order_without_source(self, worker: &Worker) -> bool {
-        let unknown = Source { kind: source::Kind::Unspecified.into(), selection: String::new() };
-        !is_retired_for_good(worker) && self.finds_order(worker, &unknown)
-    }
-
-    /// Returns `true` if the worker has an order from any source that this command takes back.
-    pub(super) fn finds_any_order(self, worker: &Worker) -> bool {
-        worker.obligations.iter().any(|order| self.ends_order(order, worker))
-    }
-
-    fn ends_order(self, order: &Obligation, worker: &Worker) -> bool {
-        match (self, order.kind()) {
-            (Self::Uncordon, _) => order.ends_with_uncordon,
-            (Self::Resume, Kind::Maintenance | Kind::Hold) => true,
-            (Self::Resume, Kind::Retirement) => !is_retired_for_good(worker),
-            (Self::Resume, _) => false,
-        }
-    }
-}
 
 /// The obligations that an `uncordon` or `resume` has removed, and those that remain. Each map lists the names of the
 /// workers under the description of their obligation.
@@ -53,6 +18,8 @@ impl Undo {
 pub(super) struct UndoReport {
     removed: BTreeMap<String, Vec<String>>,
     remaining: BTreeMap<String, Vec<String>>,
+    /// The first refusal for a worker that has only other actors' orders.
+    refusal: Option<Error>,
 }
 
 impl UndoReport {
@@ -73,10 +40,19 @@ impl UndoReport {
         }
     }
 
-    pub(super) fn print(self) {
+    /// Adds a worker from which nothing was removed, because its orders are those of other actors.
+    pub(super) fn add_refused(&mut self, worker: &Worker, refusal: Error) {
+        self.add(worker, &[]);
+        self.refusal.get_or_insert(refusal);
+    }
+
+    /// Prints the report. Returns a failure if the command has removed nothing, and other actors' orders remain.
+    pub(super) fn finish(mut self) -> Option<Failure> {
+        let refusal = self.refusal.take().filter(|_| self.removed.is_empty());
         for line in self.lines() {
             streams::print_note(remuda_daemon::escape::line(&line));
         }
+        refusal.map(Failure::from)
     }
 
     fn lines(self) -> impl Iterator<Item = String> {

@@ -298,8 +298,7 @@ fn events_share_the_workers_name_allocation() {
     group.operate("w1", Operation::Cordon);
     share(&group);
     group.operate("w1", Operation::Uncordon);
-    let token = group.row("w1").token;
-    group.ok(Command::Admit { worker: worker("w1"), token });
+    group.report("w1");
     share(&group);
     let (_, epoch) = group.acquire("j1");
     group.now += Millis::hours(1).0;
@@ -329,9 +328,11 @@ fn has_deadline_while_there_is_a_waiter_or_lease() {
 }
 
 #[test]
-fn receipt_is_fresh_up_to_exactly_its_max_age() {
+fn below_level_9_a_receipt_is_fresh_up_to_exactly_its_max_age() {
     for (later, kind) in [(0, StateKind::Available), (1, StateKind::Cleaning)] {
-        let mut group = Group::with_worker();
+        let mut group = Group::at_level(8, PoolSpec::default());
+        group.open(&[("w1", Labels::new())]);
+        group.report("w1");
         group.operate("w1", Operation::Cordon);
         group.now += PoolSpec::default().ready_max_age.0 + later;
         group.operate("w1", Operation::Uncordon);

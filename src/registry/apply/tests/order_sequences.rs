@@ -13,7 +13,7 @@ use crate::model::worker::{ObligationKind, Source, TargetState, WorkerState};
 use model::{Action, Model, Observation, Order, Place, Reason, Via};
 
 const WORKER: &str = "w1";
-const ACTIONS: [Action; 20] = [
+const ACTIONS: [Action; 21] = [
     Action::Give(Order::Cordon, Via::AnnByName),
     Action::Give(Order::Maintenance, Via::AnnByName),
     Action::Give(Order::Hold, Via::AnnByName),
@@ -26,6 +26,7 @@ const ACTIONS: [Action; 20] = [
     Action::Give(Order::Maintenance, Via::BobByHost),
     Action::Resume(Via::BobByHost),
     Action::Uncordon(Via::BobByHost),
+    Action::Resume(Via::BobByName),
     Action::Give(Order::Maintenance, Via::OldClient),
     Action::Uncordon(Via::OldClient),
     Action::EndJob(None),
@@ -45,6 +46,8 @@ struct Run {
     /// The log time in milliseconds that passes before each action.
     pause: u64,
     actions: Vec<Action>,
+    /// The number of full cleanings since the last action.
+    cleanings: u32,
 }
 
 impl Run {
@@ -58,17 +61,32 @@ impl Run {
         group.open(&[(WORKER, Labels::new())]);
         group.report(WORKER);
         group.lease(WORKER, &[]).unwrap();
-        Self { group, model: Model::new(is_managed), host, pause, actions: Vec::new() }
+        Self { group, model: Model::new(is_managed), host, pause, actions: Vec::new(), cleanings: 0 }
     }
 
     /// Applies an action to both sides. Returns `false` if it was not possible, and an error if the sides differ.
     fn step(&mut self, action: Action) -> Result<bool, String> {
         self.actions.push(action);
         self.group.now += self.pause;
+        let reasons_before = self.reasons();
+        self.cleanings = 0;
         let is_accepted = self.send(action);
         self.finish_cleaning();
 
+        let was_operators = self.model.belongs_to_operator;
         self.model.apply(action);
+        let is_back = self.model.observe().place == Place::Available;
+        if was_operators && (self.model.belongs_to_operator || is_back) && self.cleanings != u32::from(is_back) {
+            return Err(format!("{} cleanings after {:?}", self.cleanings, self.actions));
+        }
+        if let Action::Resume(via) | Action::Uncordon(via) = action {
+            let is_foreign = |(_, by): &(Reason, Via)| *by != Via::Cluster && by.actor() != via.actor();
+            let must_fail = self.model.observe().place != Place::Retired && reasons_before.iter().any(is_foreign);
+            if must_fail && is_accepted && self.reasons() == reasons_before && !self.model.is_host_draining() {
+                return Err(format!("an undo without effect succeeded after {:?}", self.actions));
+            }
+        }
+
         let (actual, expected) = (self.observe(), self.model.observe());
         let lost_files = self.model.must_keep_files && self.group.row(WORKER).uncleaned_job().is_none();
         if actual != expected || lost_files {
@@ -118,11 +136,11 @@ impl Run {
             Action::DrainHost => return self.host.clone().is_some_and(|host| self.group.drain_host(&host).is_ok()),
         };
 
-        let (actor, source) = match via {
-            Via::AnnByName => ("ann", Some(Source::Worker)),
-            Via::AnnByHost => ("ann", Some(Source::Selection("host=h".into()))),
-            Via::BobByHost => ("bob", Some(Source::Selection("host=h".into()))),
-            Via::OldClient | Via::Cluster => ("script", None),
+        let actor = via.actor();
+        let source = match via {
+            Via::AnnByName | Via::BobByName => Some(Source::Worker),
+            Via::AnnByHost | Via::BobByHost => Some(Source::Selection("host=h".into())),
+            Via::OldClient | Via::Cluster => None,
         };
         let operation = match source {
             Some(source) => Operation::WithSource { source, operation: Box::new(operation) },
@@ -136,7 +154,8 @@ impl Run {
     /// Lets the leader and the agent do everything that is due.
     fn finish_cleaning(&mut self) {
         self.group.settle();
-        if self.group.kind(WORKER) == StateKind::Cleaning {
+        if let Some(cleaning) = self.group.row(WORKER).cleaning() {
+            self.cleanings += u32::from(cleaning.stop_only.is_none());
             self.group.report(WORKER);
             self.group.settle();
         }
@@ -172,7 +191,7 @@ impl Run {
             };
             let via = match record.source {
                 Source::Worker => Via::AnnByName,
-                Source::Selection(_) => Via::BobByHost,
+                Source::Selection(_) | Source::Host(_) => Via::BobByHost,
                 Source::Unknown => Via::OldClient,
                 Source::Job | Source::System => Via::Cluster,
             };
@@ -229,49 +248,49 @@ fn all_sequences_of_five_actions_match_the_model() {
 }
 
 #[test]
-fn the_rules_of_level_7_lose_orders_and_declarations() {
+fn the_rules_of_earlier_levels_lose_orders_and_declarations() {
     use Action::{EndJob, Give, Resume, StartAgent, StopAgent, Uncordon};
-    use Via::{AnnByName, BobByHost};
+    use Via::{AnnByHost, AnnByName, BobByHost, BobByName};
 
     let host_maintenance = Give(Order::Maintenance, BobByHost);
     let host_drain = Give(Order::Drain, BobByHost);
-    let cases: [&[Action]; 6] = [
-        &[EndJob(None), Give(Order::Maintenance, AnnByName), host_maintenance, Resume(BobByHost)],
-        &[EndJob(Some(Reason::Broken)), host_maintenance, Resume(BobByHost)],
-        &[EndJob(None), host_maintenance, StopAgent, StartAgent, Resume(BobByHost)],
-        &[EndJob(None), Give(Order::Maintenance, AnnByName), host_drain, StopAgent, StartAgent, Uncordon(BobByHost)],
-        &[Give(Order::Retire, AnnByName), host_maintenance, EndJob(None), Resume(BobByHost)],
-        &[EndJob(None), Give(Order::Cordon, AnnByName), host_drain, Uncordon(BobByHost)],
+    let cases: [(u32, &[Action]); 11] = [
+        (7, &[EndJob(None), Give(Order::Maintenance, AnnByName), host_maintenance, Resume(BobByHost)]),
+        (7, &[EndJob(Some(Reason::Broken)), host_maintenance, Resume(BobByHost)]),
+        (7, &[EndJob(None), host_maintenance, StopAgent, StartAgent, Resume(BobByHost)]),
+        (7, &[Give(Order::Retire, AnnByName), host_maintenance, EndJob(None), Resume(BobByHost)]),
+        (7, &[EndJob(None), Give(Order::Cordon, AnnByName), host_drain, Uncordon(BobByHost)]),
+        (8, &[EndJob(None), host_drain, Uncordon(AnnByName)]),
+        (8, &[EndJob(None), host_maintenance, Resume(AnnByHost)]),
+        (8, &[EndJob(None), Give(Order::Maintenance, AnnByName), Resume(BobByName)]),
+        (8, &[EndJob(Some(Reason::Broken)), host_maintenance, Resume(BobByHost), Resume(BobByHost)]),
+        (8, &[EndJob(None), host_maintenance, StopAgent, StartAgent]),
+        (8, &[EndJob(None), host_drain, Uncordon(BobByHost)]),
     ];
 
-    for actions in cases {
+    for (level, actions) in cases {
         let ends_as_the_model_does = |level| {
             let mut run = Run::new(level, false, 100);
             actions.iter().map(|action| run.step(*action)).fold(false, |_, result| result.is_ok())
         };
-        assert!(!ends_as_the_model_does(OBLIGATIONS_LEVEL), "{actions:?}");
+        assert!(!ends_as_the_model_does(level), "{actions:?}");
         assert!(ends_as_the_model_does(FEATURE_LEVEL), "{actions:?}");
     }
 }
 
-/// Whatever release 0.5.0 has stored must keep the worker where it is, and the same commands must undo it.
+/// Whatever releases 0.5.0 and 0.6.0 have stored must keep the worker where it is, until each actor has undone its own.
 #[test]
-fn an_upgrade_keeps_every_order_in_force_and_the_same_commands_undo_it() {
-    let undo_sequences = [
-        [Action::Resume(Via::OldClient), Action::Uncordon(Via::OldClient)],
-        [Action::Uncordon(Via::AnnByName), Action::Resume(Via::AnnByName)],
-        [Action::Resume(Via::BobByHost), Action::Uncordon(Via::BobByHost)],
-    ];
+fn an_upgrade_keeps_every_order_in_force_and_its_actor_can_undo_it() {
     let perform = |run: &mut Run, action| {
         run.group.now += run.pause;
         run.send(action);
         run.finish_cleaning();
-        run.observe()
     };
 
     let count = ACTIONS.len();
     for (is_managed, number) in [false, true].into_iter().flat_map(|it| (0..count.pow(3)).map(move |n| (it, n))) {
-        let mut old = Run::new(OBLIGATIONS_LEVEL, is_managed, number as u64 % 2);
+        let level = OBLIGATIONS_LEVEL + (number % 4 / 2) as u32;
+        let mut old = Run::new(level, is_managed, number as u64 % 2);
         let actions = [number / count / count, number / count % count, number % count].map(|index| ACTIONS[index]);
         for action in actions {
             if !old.observe().is_host_deleted {
@@ -286,12 +305,18 @@ fn an_upgrade_keeps_every_order_in_force_and_the_same_commands_undo_it() {
         old.group.wait(Millis::secs(10));
         let holds_host = |run: &Run| run.group.state.holds_host(run.group.row(WORKER));
         assert_eq!((new.observe(), holds_host(&new)), (old.observe(), holds_host(&old)), "{actions:?}");
-
-        // A draining host reacts sooner at the new level, which the other tests cover.
-        let is_draining = is_managed && actions.contains(&Action::DrainHost);
-        let continuation = [Action::StartAgent, Action::EndJob(None)].into_iter().chain(undo_sequences[number % 3]);
-        for action in continuation.filter(|_| !is_draining) {
-            assert_eq!(perform(&mut new, action), perform(&mut old, action), "{action:?} after {actions:?}");
+        if is_managed && actions.contains(&Action::DrainHost) {
+            continue;
         }
+
+        perform(&mut new, Action::StartAgent);
+        perform(&mut new, Action::EndJob(None));
+        for via in [Via::BobByHost, Via::OldClient, Via::AnnByName] {
+            perform(&mut new, Action::Uncordon(via));
+            perform(&mut new, Action::Resume(via));
+        }
+        let may_retire = [Action::Give(Order::Retire, Via::AnnByName), Action::EndJob(Some(Reason::DoNotReuse))];
+        let is_retired = new.observe().place == Place::Retired && may_retire.iter().any(|it| actions.contains(it));
+        assert!(is_retired || new.observe().place == Place::Available, "level {level}: {actions:?}");
     }
 }

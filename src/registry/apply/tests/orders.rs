@@ -9,21 +9,21 @@ use crate::refusal::RefusalCode;
 
 const MAINTAIN: Operation = Operation::Maintain { now: false };
 
-fn host() -> Source {
+pub(super) fn host() -> Source {
     Source::Selection("host=h".into())
 }
 
-fn order(actor: &str, source: Source, operation: Operation) -> Command {
+pub(super) fn order(actor: &str, source: Source, operation: Operation) -> Command {
     let operation = Operation::WithSource { source, operation: Box::new(operation) };
     Command::Operate { worker: worker("w0"), operation, actor: actor.into(), reason: "".into(), etag: None }
 }
 
-fn kinds(group: &Group) -> Vec<ObligationKind> {
+pub(super) fn kinds(group: &Group) -> Vec<ObligationKind> {
     group.row("w0").list_obligations().into_iter().map(|record| record.kind).collect()
 }
 
 /// Runs a job on `w0`, after which its host has no free disk space.
-fn fail_with_low_disk(group: &mut Group) {
+pub(super) fn fail_with_low_disk(group: &mut Group) {
     let epoch = group.lease("w0", &[]).unwrap();
     group.return_worker(&worker("w0"), epoch, JobOutcome::Success).unwrap();
     let mut receipt = group.healthy_receipt("w0");
@@ -57,7 +57,7 @@ fn a_later_drain_corrects_the_deadline_and_the_order_of_an_earlier_one() {
     for (first, second, is_corrected) in [
         (("ann", Source::Unknown), ("ann", host()), true),
         (("ann", Source::Unknown), ("ann", Source::Worker), true),
-        (("ann", Source::Unknown), ("bob", Source::Unknown), true),
+        (("ann", Source::Unknown), ("bob", Source::Unknown), false),
         (("ann", host()), ("ann", Source::Worker), true),
         (("ann", host()), ("ann", Source::Unknown), true),
         (("ann", Source::Worker), ("ann", host()), false),
@@ -109,7 +109,7 @@ fn the_end_of_a_hosts_maintenance_repeats_a_failed_check() {
 }
 
 #[test]
-fn the_end_of_a_hosts_maintenance_does_not_offer_a_worker_that_keeps_failing() {
+fn the_end_of_a_hosts_maintenance_retries_a_flapping_worker_without_forgiving_it() {
     let mut spec = PoolSpec::default();
     spec.maintenance.flaps = 2;
     spec.maintenance.probation = 0;
@@ -136,27 +136,52 @@ fn the_end_of_a_hosts_maintenance_does_not_offer_a_worker_that_keeps_failing() {
 
     group.ok(order("bob", host(), MAINTAIN));
     group.ok(order("bob", host(), Operation::Resume));
-    assert_eq!(group.row("w0").state, before);
+    assert_eq!(group.row("w0").cleaning().unwrap().cause, Cause::Retry);
+    group.report("w0");
 
-    // Now the selection has ordered nothing, so it also forgives the failures.
-    group.ok(order("bob", host(), Operation::Resume));
-    assert_eq!(group.row("w0").cleaning().unwrap().cause, Cause::Resumed);
+    let epoch = group.lease("w0", &[]).unwrap();
+    group.return_worker(&worker("w0"), epoch, JobOutcome::Success).unwrap();
+    while group.kind("w0") == StateKind::Cleaning {
+        group.report_with("w0", group.dirty_receipt("w0")).unwrap();
+    }
+    assert!(matches!(&group.row("w0").state, WorkerState::Maintenance(it) if it.given_up.is_some()));
 }
 
 #[test]
-fn one_selection_does_not_undo_another() {
-    let mut group = Group::with_pool(PoolSpec::default(), 1);
-    group.ok(order("bob", Source::Selection("gpu=a100".into()), Operation::Cordon));
-    group.ok(order("bob", host(), Operation::Cordon));
+fn an_undo_acts_for_its_own_actor_and_for_the_one_that_it_names() {
+    for (owner, actor, is_removed) in [
+        ("ann@laptop", "ann@laptop", true),
+        ("ann@laptop", "bob@laptop", false),
+        ("ann@laptop", "", false),
+        ("", "ann@laptop", false),
+        ("", "", true),
+        ("accounts/ann (root@bastion)", "accounts/ann (root@bastion)", true),
+        ("accounts/ann (root@bastion)", "accounts/bob (root@bastion)", false),
+        ("accounts/ops (ann@laptop)", "accounts/ops (bob@laptop)", false),
+        ("accounts/ops (ann@laptop)", "accounts/ops", false),
+        ("accounts/ann (console)", "accounts/bob (accounts/ann (console))", true),
+        ("accounts/ann (console)", "accounts/bob (accounts/ann)", true),
+        ("accounts/ann (console)", "accounts/bob (ann)", true),
+        ("accounts/ann", "accounts/bob (ann)", true),
+        // These orders were given before the cluster had accounts.
+        ("ann@laptop", "accounts/ann (ann@laptop)", true),
+        ("", "accounts/ann", true),
+        ("", "accounts/ann (ann@laptop)", false),
+    ] {
+        let mut group = Group::with_pool(PoolSpec::default(), 1);
+        group.ok(order(owner, host(), Operation::Cordon));
+        let result = group.run(order(actor, Source::Worker, Operation::Uncordon));
 
-    group.ok(order("bob", host(), Operation::Uncordon));
-    assert_eq!(group.row("w0").list_obligations()[0].source, Source::Selection("gpu=a100".into()));
+        let refusal = Refusal::OthersOrders { worker: worker("w0"), actors: vec![owner.into()] };
+        assert_eq!(result.err(), (!is_removed).then_some(refusal), "{actor:?} for {owner:?}");
+        assert_eq!(kinds(&group).is_empty(), is_removed);
+    }
 }
 
 #[test]
 fn a_retried_resume_reports_the_same_removals_and_removes_nothing_more() {
     let mut group = Group::with_pool(PoolSpec::default(), 1);
-    group.ok(order("bob", Source::Worker, MAINTAIN));
+    group.ok(order("ann", Source::Worker, MAINTAIN));
     group.ok(order("bob", host(), MAINTAIN));
 
     let mark = named(&group, "resume", 0);
@@ -182,25 +207,25 @@ fn sources_survive_the_removal_of_the_worker() {
     group.reload();
     group.open(&[("w0", Labels::new())]);
     group.report("w0");
-    group.ok(order("bob", host(), Operation::Uncordon));
+    group.ok(order("bob", host(), Operation::Resume));
     group.report("w0");
     assert_eq!((group.kind("w0"), kinds(&group)), (StateKind::Ready, vec![ObligationKind::Cordon]));
 }
 
 #[test]
-fn a_full_list_refuses_only_new_selections() {
+fn a_full_list_refuses_new_orders_and_displaces_none() {
     let mut group = Group::with_pool(PoolSpec::default(), 1);
-    for number in 0..2 * OBLIGATIONS_PER_WORKER_MAX {
-        group.ok(order(&format!("cron-{number}"), host(), Operation::Cordon));
+    let mut cordon = |number| group.run(order(&format!("cron-{number}"), host(), Operation::Cordon));
+    let accepted = (0..2 * OBLIGATIONS_PER_WORKER_MAX).filter(|number| cordon(*number).is_ok()).count();
+    assert_eq!(accepted, OBLIGATIONS_PER_WORKER_MAX - 1);
+    assert_eq!(cordon(accepted).unwrap_err().code(), RefusalCode::Invalid);
+    cordon(0).unwrap();
+
+    for number in 0..accepted {
+        assert_eq!(group.kind("w0"), StateKind::Ready);
+        group.ok(order(&format!("cron-{number}"), host(), Operation::Uncordon));
     }
-    assert_eq!(kinds(&group).len(), OBLIGATIONS_PER_WORKER_MAX);
-
-    let other = || Source::Selection("gpu=a100".into());
-    assert_eq!(group.run(order("ann", other(), MAINTAIN)).unwrap_err().code(), RefusalCode::Invalid);
-    group.ok(order("ann", Source::Worker, MAINTAIN));
-
-    group.ok(order("ann", other(), Operation::Uncordon));
-    assert_eq!(kinds(&group), [ObligationKind::Maintenance]);
+    assert_eq!(kinds(&group), []);
 }
 
 #[test]

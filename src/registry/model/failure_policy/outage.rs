@@ -124,13 +124,15 @@ impl State {
 
     /// Returns `true` if a failure for this cause is the host's and passes by itself, such as a disk that a neighbor
     /// has filled. It does not count toward the worker's retry limit, probation or flapping. The same holds for a
-    /// failed comparison of guarded paths if the worker has had no job since it was clean.
+    /// failed comparison of guarded paths if the worker has had no job since it was clean, and for a probe that
+    /// fails while the worker is idle.
     ///
     /// Out-of-memory kills are not among these, because their count stays until an operator resumes the worker.
     pub(crate) fn is_host_at_fault(&self, id: &WorkerId, cause: &MaintenanceReason) -> bool {
         let (Some(pool), Some(worker)) = (self.pools.get(&id.pool), self.workers.get(id)) else { return false };
         let is_the_hosts = match cause {
             MaintenanceReason::OomKills => false,
+            _ if worker.only_checks() => true,
             MaintenanceReason::CleaningFailed { step } => {
                 pool.spec.plan.guards_paths_in(step) && worker.uncleaned_job().is_none()
             }

@@ -52,6 +52,11 @@ extension_fields! {
         15 => recent_jobs: RecentJobs,
         /// The labels of a job that has lost its lease, and still counts toward its pool's limits during the cleaning.
         16 => stopping_job: Option<Arc<Labels>>,
+        /// Whether a full cleaning must pass before the worker is offered, because an operator has had the worker or
+        /// its last cleaning became outdated during a health check.
+        17 => owes_cleaning: bool,
+        /// Whether the latest cleaning only repeats the health check, and has not passed.
+        18 => only_checks: bool,
     }
 }
 

@@ -1,7 +1,8 @@
 //! The reasons that keep a worker from being offered, and that last through every change of its state.
 //!
 //! Each reason is a record (`record.rs`). Commands add and remove records, and `decision.rs` derives everything else
-//! from them. This file applies both to a worker's row. `level7.rs` has the rules of the earlier feature levels.
+//! from them. This file applies both to a worker's row, and `ownership.rs` says when the worker is left alone.
+//! `level7.rs` and `level8.rs` have the rules of the earlier feature levels.
 //!
 //! # Invariants
 //!
@@ -13,13 +14,15 @@
 
 mod decision;
 mod level7;
+mod level8;
+mod ownership;
 mod record;
 
 use serde::{Deserialize, Serialize};
 
 pub(crate) use decision::{Decision, HostHold, Undo, UndoCommand, decide};
 pub(crate) use record::UncordonEnds;
-pub use record::{Obligation, ObligationKind, Source};
+pub use record::{HostSelection, Obligation, ObligationKind, Source};
 
 use super::{
     AuditInfo, Drain, MaintenanceReason, MoveOrigin, PendingMove, StateKind, StopOnly, TargetState, Worker, WorkerState,
@@ -81,8 +84,8 @@ impl Obligations {
 
 /// Appends a record, and removes the one that it repeats.
 ///
-/// In a full list, the record replaces the oldest one that differs only in its actor. That changes neither what the
-/// list demands nor which command ends it, and lets a script repeat an order under ever new names.
+/// In a full list, the record replaces the oldest one that differs only in its actor, which does not change what the
+/// list demands. From feature level 9, an operator's order is refused before the list is full.
 fn add_record(records: &mut Vec<Obligation>, record: Obligation) {
     records.retain(|earlier| !earlier.is_repeated_by(&record));
     if records.len() >= limits::OBLIGATIONS_PER_WORKER_MAX
@@ -105,7 +108,8 @@ impl Worker {
     /// Returns the reason why this worker's cleaning runs only stop the job, or `None` if they clean fully. A broken or
     /// held worker is preserved for inspection.
     pub fn stop_only(&self) -> Option<StopOnly> {
-        self.decision().map_or_else(|| level7::stop_only(self), |decision| decision.stop_only)
+        let Some(decision) = self.decision() else { return level7::stop_only(self) };
+        decision.stop_only.or(self.is_left_alone().then_some(StopOnly::LeftAlone))
     }
 
     /// Returns how the worker would keep a managed host from being deleted, or `None` if it would not.
@@ -186,12 +190,19 @@ impl Worker {
         self.extensions().last_declaration.is_some_and(|(by, recorded)| by == epoch && recorded >= declared)
     }
 
-    /// Returns `true` if the worker can store another record from this source. Only selections are refused, because
-    /// there is no end to their number.
-    pub(crate) fn has_room_for_record(&self, source: &Source) -> bool {
-        let is_new_selection =
-            matches!(source, Source::Selection(_)) && self.records().iter().all(|it| it.source != *source);
-        !is_new_selection || self.records().len() < limits::OBLIGATIONS_PER_WORKER_MAX
+    /// Returns `true` if the worker can store another order from this source and actor. One that is new is refused, so
+    /// that it displaces nobody else's. Below feature level 9, only the number of selections is limited.
+    pub(crate) fn has_room_for_order(&self, source: &Source, actor: &str, feature_level: u32) -> bool {
+        let mut of_source = self.records().iter().filter(|it| it.source == *source);
+        if feature_level < limits::OWN_ORDERS_LEVEL {
+            let is_new_selection = source.selection().is_some() && of_source.next().is_none();
+            return !is_new_selection || self.records().len() < limits::OBLIGATIONS_PER_WORKER_MAX;
+        }
+
+        // A drain adds two records.
+        *source == Source::System
+            || self.records().len() + 2 <= limits::OBLIGATIONS_PER_WORKER_MAX
+            || of_source.any(|it| *it.audit.actor == *actor)
     }
 
     /// Adds a record. Requires [`ORDER_SOURCES_LEVEL`](limits::ORDER_SOURCES_LEVEL).
@@ -201,15 +212,17 @@ impl Worker {
 
     /// Adds the record of a drain, and of the order that follows it. An earlier drain that it
     /// [corrects](Obligation::is_corrected_by) loses its deadline and its order, but still keeps the worker out.
-    pub(crate) fn add_drain(&mut self, drain: Obligation, then: TargetState) {
+    pub(crate) fn add_drain(&mut self, drain: Obligation, then: TargetState, feature_level: u32) {
+        let while_away = self.uncordon_rule_while_away(&drain.source, feature_level);
         let order = ObligationKind::order_for(then).map(|kind| Obligation {
-            uncordon_ends: self.uncordon_rule_for_order(&drain.source, UncordonEnds::UntilCarriedOut),
+            uncordon_ends: while_away.unwrap_or(UncordonEnds::UntilCarriedOut),
             ..Obligation::new(kind, drain.source.clone(), drain.audit.clone())
         });
 
         self.edit_records(|records| {
-            records.retain(|it| !(it.uncordon_ends == UncordonEnds::UntilCarriedOut && it.is_corrected_by(&drain)));
-            for earlier in records.iter_mut().filter(|it| it.kind == drain.kind && it.is_corrected_by(&drain)) {
+            let is_corrected = |it: &Obligation| it.is_corrected_by(&drain, feature_level);
+            records.retain(|it| !(it.uncordon_ends == UncordonEnds::UntilCarriedOut && is_corrected(it)));
+            for earlier in records.iter_mut().filter(|it| it.kind == drain.kind && is_corrected(it)) {
                 earlier.deadline = None;
             }
 
@@ -221,47 +234,41 @@ impl Worker {
     }
 
     /// Adds an operator's order to move the worker to Maintenance, hold it or retire it.
-    pub(crate) fn add_move(&mut self, kind: ObligationKind, source: Source, audit: AuditInfo) {
+    pub(crate) fn add_move(&mut self, kind: ObligationKind, source: Source, audit: AuditInfo, feature_level: u32) {
         let mut order = Obligation::new(kind, source, audit);
         if order.kind.is_maintenance_order() {
-            order.uncordon_ends = self.uncordon_rule_for_order(&order.source, UncordonEnds::Never);
+            order.uncordon_ends =
+                self.uncordon_rule_while_away(&order.source, feature_level).unwrap_or(UncordonEnds::Never);
         }
         self.add_obligation(order);
     }
 
-    /// Returns whether an uncordon ends an order that is given now. `usual` applies unless the agent is away and the
-    /// order may be for a selection, which release 0.5.0 turned into a cordon.
-    fn uncordon_rule_for_order(&self, source: &Source, usual: UncordonEnds) -> UncordonEnds {
-        match (self.state.kind(), source) {
-            (StateKind::Retired, Source::Worker) => UncordonEnds::Never,
-            (StateKind::Retired, _) => UncordonEnds::Always,
-            _ => usual,
-        }
-    }
-
-    /// Records that the worker's agent is giving it up. `is_managed` says whether the worker is on a managed host, where
-    /// an uncordon has never ended Maintenance.
-    pub(crate) fn add_departure(&mut self, audit: AuditInfo, is_managed: bool) {
-        self.edit_records(|records| {
-            for record in records.iter_mut().filter(|it| it.kind == ObligationKind::Maintenance && !is_managed) {
-                record.uncordon_ends = UncordonEnds::Always;
-            }
-            add_record(records, Obligation::new(ObligationKind::Departure, Source::System, audit));
-        });
-    }
-
     /// Removes the records that an operator's uncordon or resume selects, and returns them.
-    pub(crate) fn undo(&mut self, undo: Undo<'_>) -> Vec<Obligation> {
-        let state = self.state.clone();
-        let before = self.list_obligations();
-        let is_limited = undo.is_limited_to_selection(&before, &state);
-        let is_removed = undo.select(&before, &state);
+    pub(crate) fn undo(&mut self, undo: Undo<'_>, feature_level: u32) -> Vec<Obligation> {
+        if feature_level < limits::OWN_ORDERS_LEVEL {
+            return self.undo_by_source(undo);
+        }
 
-        self.edit_records(|records| records.retain(|record| !is_removed(record)));
-        if undo.command == UndoCommand::Resume && state.kind() == StateKind::Maintenance && !is_limited {
+        let state = self.state.clone();
+        let mut removed = self.list_obligations();
+        removed.retain(|record| undo.removes(record, &state));
+        if undo.only_retries(&removed) {
+            self.clear_failed_jobs();
+        } else if undo.command == UndoCommand::Resume && state.kind() == StateKind::Maintenance && !removed.is_empty() {
             self.reset_failures();
         }
-        before.iter().filter(|record| is_removed(record)).cloned().collect()
+        self.edit_records(|records| records.retain(|record| !undo.removes(record, &state)));
+        removed
+    }
+
+    /// Returns the orders that operators have given and that still matter. A permanently retired worker has none.
+    pub(crate) fn operators_orders(&self) -> impl Iterator<Item = &Obligation> {
+        self.records().iter().filter(|record| record.is_operators_order() && !self.is_retired_for_good())
+    }
+
+    /// Returns `true` if the worker is retired, and its agent cannot register it again.
+    pub(crate) fn is_retired_for_good(&self) -> bool {
+        matches!(self.state, WorkerState::Retired { reason, .. } if !reason.allows_return())
     }
 
     /// Removes the worker's holds, retirements or departure, regardless of their actors.
@@ -274,8 +281,8 @@ impl Worker {
     }
 
     /// Updates the records after the worker has entered a new state. Requires
-    /// [`ORDER_SOURCES_LEVEL`](limits::ORDER_SOURCES_LEVEL).
-    pub(crate) fn update_obligations_for_state(&mut self) {
+    /// [`ORDER_SOURCES_LEVEL`](limits::ORDER_SOURCES_LEVEL). `left` is the previous state.
+    pub(crate) fn update_obligations_for_state(&mut self, left: &WorkerState, feature_level: u32) {
         use ObligationKind::{Departure, FailedCheck, Preemption, Retirement};
 
         let failed_check = Obligation::failed_check(self);
@@ -285,12 +292,13 @@ impl Worker {
 
         let state = self.state.kind();
         let is_in_ordered_maintenance = matches!(&self.state, WorkerState::Maintenance(it) if it.audit.is_some());
-        let is_retired_for_good = matches!(self.state, WorkerState::Retired { reason, .. } if !reason.allows_return());
+        let is_retired_for_good = self.is_retired_for_good();
+        let keeps_waiting = feature_level >= limits::OWN_ORDERS_LEVEL && self.keeps_waiting_for_operator(left);
         self.edit_records(|records| {
             records.retain(|record| match record.kind {
                 Preemption => state == StateKind::Busy,
                 Departure => state != StateKind::Retired,
-                FailedCheck(_) => state == StateKind::Maintenance && failed_check.is_none(),
+                FailedCheck(_) => keeps_waiting || (state == StateKind::Maintenance && failed_check.is_none()),
                 _ => true,
             });
             records.extend(failed_check);

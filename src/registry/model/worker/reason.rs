@@ -36,6 +36,8 @@ pub enum Cause {
     Reconnected,
     /// Another worker on the same host failed a health check that this one may fail too.
     HostUnhealthy,
+    /// The worker's agent found it unhealthy while it was idle.
+    HealthCheck,
 }
 
 /// The reason why a worker is in Maintenance.

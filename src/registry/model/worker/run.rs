@@ -91,6 +91,8 @@ pub enum StopOnly {
     Broken,
     /// An operator is holding the worker for inspection.
     Held,
+    /// The worker belongs to an operator, or waits for one.
+    LeftAlone,
 }
 
 /// The result with which a cleaning run was closed.

@@ -30,9 +30,13 @@ impl State {
 
         match &worker.state {
             WorkerState::Cleaning(cleaning) => self.check_cleaning(worker, cleaning)?,
+            WorkerState::Ready { .. } if worker.owes_cleaning() => {
+                ensure(worker.cordon.is_some(), || "it owes a cleaning that nothing would start".into())?;
+            }
             WorkerState::Ready { cleaned_at } => check_verified_clean(worker, *cleaned_at, now)?,
             WorkerState::Available { cleaned_at, .. } => {
                 check_verified_clean(worker, *cleaned_at, now)?;
+                ensure(!worker.owes_cleaning(), || "Available although it owes a cleaning".into())?;
                 ensure(worker.cordon.is_none(), || "Available under a cordon".into())?;
                 ensure(worker.obligations() == Obligations::default(), || "Available with an obligation".into())?;
             }
@@ -211,7 +215,7 @@ fn check_not_offered(worker: &Worker, kind: StateKind, may_be_declared_late: boo
         format!("{kind}, though it must not be used again")
     })?;
     ensure(!(offered && worker.failures().quarantined), || format!("{kind}, though it is quarantined"))?;
-    let clean = matches!(kind, StateKind::Ready | StateKind::Available);
+    let clean = matches!(kind, StateKind::Ready | StateKind::Available) && !worker.owes_cleaning();
     ensure(!(clean && worker.suspected()), || format!("{kind}, although it is suspected of shared residue"))?;
     ensure(worker.rare.as_deref() != Some(&RareFields::default()), || "its rare fields are allocated but empty".into())
 }

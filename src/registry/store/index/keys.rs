@@ -30,6 +30,8 @@ pub(super) struct FailureIndexKeys {
     pub(super) failed_probe: Option<Arc<str>>,
     pub(super) delayed_retry: Option<MaintenanceReason>,
     pub(super) quarantined: bool,
+    /// Whether a selection has given the worker an order.
+    pub(super) is_selected: bool,
     pub(super) absence: Option<(OutOfServiceReason, LogTime)>,
 }
 
@@ -91,6 +93,7 @@ impl FailureIndexKeys {
             failed_probe: worker.failed_probe().cloned(),
             delayed_retry: worker.delayed_retry_cause(),
             quarantined: !retired && worker.failures().quarantined,
+            is_selected: worker.records().iter().any(|record| record.source.selection().is_some()),
             absence: OutOfServiceReason::from_worker(worker),
         };
         (keys != Self::default()).then(|| Box::new(keys))

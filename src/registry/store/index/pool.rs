@@ -50,6 +50,8 @@ pub(crate) struct PoolIndex {
     pub(crate) delayed_retries: BTreeMap<MaintenanceReason, BTreeSet<WorkerId>>,
     /// The number of quarantined workers that are not Retired.
     pub(crate) quarantined: u64,
+    /// The workers that have an order from a selection, which a new worker of their host may inherit.
+    pub(crate) selected: BTreeSet<WorkerId>,
     /// The workers that will not return to service on their own, by cause and start time.
     pub(crate) absent: BTreeMap<OutOfServiceReason, BTreeSet<(LogTime, Arc<str>)>>,
     pub(crate) warm: FreeWorkersByCache,
@@ -146,6 +148,7 @@ impl PoolIndex {
         }
 
         self.quarantined -= u64::from(keys.quarantined);
+        self.selected.remove(id);
         if let Some((absence, since)) = &keys.absence {
             let workers = self.absent.get_mut(absence).expect("every absent worker is listed in the index");
             workers.remove(&(*since, id.name.clone()));
@@ -204,6 +207,7 @@ impl PoolIndex {
             self.delayed_retries.entry(cause.clone()).or_default().insert(id.clone());
         }
         self.quarantined += u64::from(keys.quarantined);
+        self.selected.extend(keys.is_selected.then(|| id.clone()));
         if let Some((absence, since)) = &keys.absence {
             self.absent.entry(absence.clone()).or_default().insert((*since, id.name.clone()));
         }

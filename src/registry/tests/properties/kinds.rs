@@ -35,7 +35,8 @@ kinds! {
     ReportProgress >= 100,
     CompleteCleaning >= 100,
     EndRun >= 100,
-    Admit >= 100,
+    // Only an uncordon below feature level 9 leads to this command.
+    Admit >= 5,
     BeginIdleCheck >= 100,
     RetryWorker >= 100,
     GiveUpWorker >= 100,
@@ -75,6 +76,7 @@ kinds! {
     ReportEnteredJob >= 30,
     ReturnAfterExit >= 10,
     ClaimGrants >= 10,
+    CheckWorker >= 10,
 }
 
 kinds! {

@@ -311,7 +311,7 @@ fn hooks_and_reset_are_inserted_into_the_default_plan() {
 }
 
 #[test]
-fn only_pools_that_set_breaker_suspend_probes() {
+fn only_an_explicit_true_suspends_probes() {
     let suspends = |spec: &PoolSpec| !spec.failure_options.never_suspend_probes;
     let with = |breaker| v1::PoolSpec { breaker, ..Default::default() };
     let update = |now: &PoolSpec, breaker, path: &str| {
@@ -320,13 +320,15 @@ fn only_pools_that_set_breaker_suspend_probes() {
         update_pool(&v1::UpdatePoolRequest { pool, update_mask, ..Default::default() }, now).unwrap()
     };
     let tuned = Some(v1::BreakerSettings { workers: Some(5), ..Default::default() });
+    let opted_in = Some(v1::BreakerSettings { suspend_probes: Some(true), ..Default::default() });
     let opted_out = Some(v1::BreakerSettings { suspend_probes: Some(false), ..Default::default() });
 
     let new = create(with(None)).unwrap();
     assert!(!suspends(&new) && !suspends(&create(with(opted_out)).unwrap()));
-    assert!(suspends(&create(with(tuned)).unwrap()));
+    assert!(!suspends(&create(with(tuned)).unwrap()) && suspends(&create(with(opted_in)).unwrap()));
     assert!(!suspends(&update(&new, None, "max_uses")));
-    assert!(suspends(&update(&new, tuned, "breaker.workers")));
+    assert!(!suspends(&update(&new, tuned, "breaker.workers")));
+    assert!(suspends(&update(&update(&new, opted_in, "breaker.suspend_probes"), tuned, "breaker.workers")));
 
     let stored = PoolSpec::default();
     assert!(suspends(&update(&stored, None, "max_uses")));

@@ -10,7 +10,7 @@ start_host() {
 }
 
 ## the cleaning waits for the job, and then finds the disk full
-start_host 'measure_host = true'; remuda pool get default > /dev/null
+start_host ''; remuda pool get default > /dev/null
 quiet remuda acquire --job fill --ttl 1h --lease-file lease.json
 mkdir -p ~/disk/w-1; touch ~/disk/w-1/artifact; fallocate -l 95M ~/disk/core
 quiet remuda stop fill; remuda worker get w-1 -o json | jq -r .worker.handover.jobId; ls ~/disk/w-1
@@ -36,8 +36,8 @@ mkdir -p larger/cache cache; touch cache/kept; mount --bind cache larger/cache; 
 quiet remuda worker resume w-1; quiet remuda acquire --wait 20s; touch larger/artifact; quiet remuda return w-1; find larger -type f
 #> larger/cache/kept
 
-## without the setting, the pool warns about its thresholds
-start_host ''; remuda pool get default > /dev/null
+## an agent that opts out is not measured, and the pool warns about its thresholds
+start_host 'measure_host = false'; remuda pool get default > /dev/null
 #> warning: {}the thresholds apply to none of the pool's workers{}
-quiet remuda acquire --job own; remuda return w-1 --job own > /dev/null
+quiet remuda acquire --job own; fallocate -l 95M ~/disk/core; remuda return w-1 --job own > /dev/null
 #> [exit 0]

@@ -37,6 +37,6 @@ remuda worker cordon $worker > /dev/null; remuda return &> /dev/null
 when 'remuda worker get $worker | grep "^state *Retired"'; hosts '.hosts[0].held' 2> /dev/null
 #> true
 remuda worker uncordon --pool $POOL --host $(remuda worker list --pool $POOL -o json | jq -r '.workers[0].labels.host') > /dev/null
-#> warning: nothing was changed, because all selected workers are retired: {}. Some actions apply to a retired worker only if you name it.
-remuda worker uncordon $worker > /dev/null; settled 0
 #> remuda: removed from {}: cordon by {}
+settled 0
+#> [exit 0]

@@ -11,7 +11,7 @@ finish_job() { quiet remuda acquire --pool db/a --wait 1m --job "$1" --lease-fil
 finish_job first; quiet remuda return db/a --job first --outcome broken --work-stopped; when_workers maintenance 1
 : > ~/a; : > ~/b; remuda worker resume --pool db --selector os=linux --free > /dev/null; when 'grep reset ~/b'; cat ~/a
 #> remuda: skipped the workers that are not free: db/a (Maintenance)
-remuda worker resume --pool db --selector os=linux > /dev/null; when_workers available 2
+remuda worker resume db/a > /dev/null; when_workers available 2
 #> remuda: removed from db/a: declared broken by job first
 quiet remuda return db/a --job first --outcome broken; remuda worker get db/a -o json | jq -r .worker.state
 #> STATE_AVAILABLE

@@ -24,11 +24,30 @@ states
 #> STATE_MAINTENANCE KIND_MAINTENANCE
 #> STATE_MAINTENANCE KIND_BROKEN KIND_UNCLEANED_JOB
 #> STATE_AVAILABLE
-as bob resume --host h; when_workers available 2
-#> remuda: removed from db/b: declared broken by job build-7
+exits 4 OTHERS_ORDERS as bob resume --host h; cat ~/errors
 #> warning: db/a is still kept out by: Maintenance by ann: bad disk
-as bob resume db/a; when_workers available 3
+#> warning: db/b is still kept out by: declared broken by job build-7
+#> warning: db/b is still kept out by: not cleaned since job build-7
+#> error: nothing was undone on db/a, which has orders by 'ann'
+#> hint: {}--actor{}
+#> reason: OTHERS_ORDERS
+exits 4 'Maintenance by ann: bad disk' as bob resume db/a
+as bob resume db/b; as ann resume db/a; when_workers available 3
+#> remuda: removed from db/b: declared broken by job build-7
 #> remuda: removed from db/a: Maintenance by ann: bad disk
+
+## two operators drain the same host, and a worker that joins it stays out until both have finished
+start_agent agent; when_workers available 3
+as ann drain --host h; as bob drain --host h; quiet remuda pool create other
+agent_settings second 'commands = false' 'on_stop = "finish"' "$(worker other d 'labels.host = "h"')"
+start_agent second; when_workers ready 4
+as ann uncordon --host h
+#> remuda: removed from db/a, db/b, db/c, other/d: cordon of host=h by ann
+#> warning: db/a, db/b, db/c, other/d are still kept out by: cordon of host=h by bob
+exits 4 OTHERS_ORDERS as ann uncordon --host h; when_workers ready 4
+quiet as bob uncordon --host h; when_workers available 4; as bob uncordon --host h
+quiet as bob retire other/d; stop_agents second; remuda pool delete other > /dev/null; when_workers retired 0
+#> [exit 0]
 
 ## a resume ends a host's maintenance after its agent has restarted, and while it is stopped
 start_agent agent; when_workers available 3
@@ -55,7 +74,7 @@ quiet as ann uncordon db/a; quiet as ann resume db/b
 start_agent agent; when_workers available 3; quiet remuda acquire --pool db/a --ttl 1m
 as ann drain db/a --deadline 5m --then retired
 remuda worker drain --host h --deadline 1h --actor bob &> drained & drain=$!
-when 'grep retirement drained'; quiet as ann uncordon db/a; wait $drain; echo $?; cat drained
+when 'grep retirement drained'; quiet as ann uncordon db/a; quiet as bob uncordon db/a; wait $drain; echo $?; cat drained
 #> 1
 #> warning: db/a has a stricter order: drain by ann (the lease ends in {})
 #> warning: db/a has a stricter order: retirement by ann

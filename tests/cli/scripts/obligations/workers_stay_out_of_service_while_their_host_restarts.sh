@@ -11,8 +11,8 @@ for action in cordon 'drain --deadline 1h' maintenance; do
   read -ra arguments <<< "$action"
   quiet remuda worker "${arguments[@]}" --pool db --selector os=linux --reason "$action"
   start_agent agent; when_workers ready,maintenance,available 1
-  remuda worker list -o jsonl | jq -r .cordon.reason
-  quiet remuda worker uncordon db/w
+  remuda worker list -o jsonl | jq -r '.obligations[].reason'
+  quiet remuda worker uncordon db/w; [ "$action" != maintenance ] || quiet remuda worker resume db/w
 done
 #> cordon
 #> drain --deadline 1h
@@ -29,13 +29,12 @@ quiet remuda worker drain --pool db --selector os=linux --deadline 1h --reason '
 remuda worker drain --pool db --selector os=linux --deadline 1h 2>&1 | grep warning
 #> warning: db/w was already out of service for another reason: bad GPU
 
-## the manual's reboot script skips a host only while one of its workers is out of service
+## the manual's reboot script leaves your other orders in force
 start_agent agent; quiet remuda worker uncordon db/w; when_workers available 1
 remuda worker list -o jsonl | jq -r .labels.host > hosts.txt
 sed -n '/^xargs /,/hosts.txt$/p' "$REPOSITORY/docs/operations/maintenance.md" > reboot-all
 # This stand-in for ssh reports a new boot ID every time.
 mkdir fake; printf '%s\n' '#!/bin/sh' 'date +%s%N' > fake/ssh; chmod +x fake/ssh; PATH=$PWD/fake:$PATH
 quiet sh reboot-all; when_workers available 1
-quiet remuda worker cordon db/w; exits 123 skipped sh reboot-all; quiet remuda worker uncordon db/w
-quiet remuda worker maintenance db/w; when_workers maintenance 1; exits 123 skipped sh reboot-all
-#> [exit 0]
+quiet remuda worker cordon db/w; quiet sh reboot-all; remuda worker list -o jsonl | jq -r .state
+#> STATE_READY

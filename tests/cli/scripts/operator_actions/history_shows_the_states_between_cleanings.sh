@@ -18,4 +18,4 @@ act maintenance w-1; act retire w-1; states w-1
 act cordon w-2; act uncordon w-2
 quiet remuda run --pool default/w-2 --job build --wait 1m --wait-clean -- true
 act cordon w-2; act maintenance w-2; states w-2
-#> CLEANING AVAILABLE READY AVAILABLE BUSY build CLEANING AVAILABLE READY MAINTENANCE
+#> CLEANING AVAILABLE READY CLEANING AVAILABLE BUSY build CLEANING AVAILABLE READY MAINTENANCE

@@ -29,9 +29,25 @@ pub(super) enum Via {
     AnnByName,
     AnnByHost,
     BobByHost,
+    BobByName,
     OldClient,
     /// A job, or the drain of a managed host.
     Cluster,
+}
+
+impl Via {
+    pub(super) fn actor(self) -> &'static str {
+        match self {
+            Self::AnnByName | Self::AnnByHost => "ann",
+            Self::BobByHost | Self::BobByName => "bob",
+            Self::OldClient => "script",
+            Self::Cluster => "cluster",
+        }
+    }
+
+    pub(super) fn is_by_host(self) -> bool {
+        matches!(self, Self::AnnByHost | Self::BobByHost)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,11 +79,10 @@ pub(super) struct Observation {
     pub(super) is_host_deleted: bool,
 }
 
-/// The reasons why an uncordon may also end Maintenance or a hold, or why a drain has no deadline.
+/// The reason why an uncordon also ends Maintenance, or why a drain has no deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Circumstance {
     UnfinishedDrain,
-    AgentWasAway,
     /// A later drain has taken the place of this one's deadline.
     Corrected,
 }
@@ -90,12 +105,21 @@ pub(super) struct Model {
     is_agent_stopping: bool,
     /// Whether the last job's files must still be on the worker.
     pub(super) must_keep_files: bool,
+    /// Whether the job has been dealt with and an order has been in force since, so that nothing may clean the worker.
+    pub(super) belongs_to_operator: bool,
 }
 
 impl Model {
     pub(super) fn new(is_managed: bool) -> Self {
         let host = if is_managed { Host::Managed } else { Host::Ordinary };
-        Self { entries: Vec::new(), place: Place::Busy, host, is_agent_stopping: false, must_keep_files: false }
+        Self {
+            entries: Vec::new(),
+            place: Place::Busy,
+            host,
+            is_agent_stopping: false,
+            must_keep_files: false,
+            belongs_to_operator: false,
+        }
     }
 
     pub(super) fn observe(&self) -> Observation {
@@ -107,29 +131,24 @@ impl Model {
         }
     }
 
+    pub(super) fn is_host_draining(&self) -> bool {
+        self.host == Host::Draining
+    }
+
     pub(super) fn reasons(&self) -> Vec<(Reason, Via)> {
         self.entries.iter().map(|Entry(reason, via, _)| (*reason, *via)).collect()
     }
 
     pub(super) fn apply(&mut self, action: Action) {
-        let can_change = self.place != Place::Retired || self.holds_host();
         match action {
             Action::Give(Order::Retire, via) if !self.is_gone() || self.holds_host() => {
                 self.add(Entry(Reason::Retirement, via, None));
             }
             Action::Give(order, via) if order != Order::Retire && self.place != Place::Retired => self.give(order, via),
-            Action::Resume(via) if can_change => self.resume(via),
-            Action::Uncordon(via) if can_change => {
-                let is_cordon = |reason| matches!(reason, Reason::Cordon | Reason::Drain);
-                let has_cordon = self.entries.iter().any(|it| is_cordon(it.0) && it.1 == Via::BobByHost);
-                let is_foreign = |by| match via {
-                    Via::AnnByHost => by != Via::AnnByName,
-                    Via::BobByHost => by != via,
-                    _ => false,
-                };
-                self.undo(via, |Entry(reason, by, why)| match why {
-                    Some(Circumstance::AgentWasAway) => !(has_cordon && is_foreign(by)),
-                    _ => is_cordon(reason) || why.is_some(),
+            Action::Resume(via) => self.resume(via),
+            Action::Uncordon(via) => {
+                self.undo(via, |Entry(reason, _, why)| {
+                    matches!(reason, Reason::Cordon | Reason::Drain) || why.is_some()
                 });
             }
             Action::EndJob(declared) if self.place == Place::Busy => {
@@ -137,14 +156,7 @@ impl Model {
                 self.must_keep_files = true;
                 self.place = Place::Ready;
             }
-            Action::StopAgent if !self.is_gone() => {
-                self.is_agent_stopping = true;
-                for entry in
-                    self.entries.iter_mut().filter(|it| it.0 == Reason::Maintenance && self.host == Host::Ordinary)
-                {
-                    entry.2 = Some(Circumstance::AgentWasAway);
-                }
-            }
+            Action::StopAgent if !self.is_gone() => self.is_agent_stopping = true,
             Action::StartAgent => {
                 self.is_agent_stopping = false;
                 if self.place == Place::Away && self.host != Host::Draining {
@@ -160,17 +172,18 @@ impl Model {
             _ => {}
         }
         self.settle();
+
+        let is_kept = [Reason::Cordon, Reason::Drain, Reason::Maintenance, Reason::Hold].iter().any(|it| self.has(*it));
+        self.belongs_to_operator = is_kept && self.place != Place::Busy;
     }
 
     fn give(&mut self, order: Order, via: Via) {
-        let is_away = self.place == Place::Away;
-        let if_away = (is_away && via != Via::AnnByName).then_some(Circumstance::AgentWasAway);
         match order {
             Order::Cordon => self.add(Entry(Reason::Cordon, via, None)),
-            Order::Maintenance => self.add(Entry(Reason::Maintenance, via, if_away)),
-            Order::Hold => self.add(Entry(Reason::Hold, via, if_away)),
+            Order::Maintenance => self.add(Entry(Reason::Maintenance, via, None)),
+            Order::Hold => self.add(Entry(Reason::Hold, via, None)),
             _ => {
-                let is_corrected = |by| by == via || (via, by) == (Via::AnnByName, Via::AnnByHost);
+                let is_corrected = |by| by == via;
                 self.entries.retain(|it| !(is_corrected(it.1) && it.2 == Some(Circumstance::UnfinishedDrain)));
                 self.entries.retain(|it| (it.0, it.1) != (Reason::Drain, via));
                 for entry in self.entries.iter_mut().filter(|it| it.0 == Reason::Drain && is_corrected(it.1)) {
@@ -180,11 +193,7 @@ impl Model {
             }
         }
         if order == Order::DrainThenMaintenance {
-            self.add(Entry(
-                Reason::Maintenance,
-                via,
-                if is_away { if_away } else { Some(Circumstance::UnfinishedDrain) },
-            ));
+            self.add(Entry(Reason::Maintenance, via, Some(Circumstance::UnfinishedDrain)));
         }
     }
 
@@ -198,18 +207,11 @@ impl Model {
         });
     }
 
-    /// Removes the entries that `ends` selects, as far as `via` may.
+    /// Removes the entries that `ends` selects, if they are the actor's own. Those of jobs and of the cluster end only
+    /// if the worker is named.
     fn undo(&mut self, via: Via, ends: impl Fn(Entry) -> bool) {
-        let is_by_host = matches!(via, Via::AnnByHost | Via::BobByHost);
-        let has_ordered = is_by_host && self.entries.iter().any(|entry| entry.1 == Via::BobByHost && ends(*entry));
-        self.entries.retain(|entry| {
-            let is_spared = match entry.1 {
-                Via::AnnByName => has_ordered || via == Via::BobByHost,
-                Via::Cluster => has_ordered,
-                _ => false,
-            };
-            is_spared || !ends(*entry)
-        });
+        let may_end = |by: Via| if by == Via::Cluster { !via.is_by_host() } else { by.actor() == via.actor() };
+        self.entries.retain(|entry| !(may_end(entry.1) && ends(*entry)));
     }
 
     /// Moves a worker without a job to the place that its entries demand.
@@ -218,7 +220,9 @@ impl Model {
         if self.host == Host::Draining && !self.is_gone() && !self.holds_host() && !is_due_to_retire(self) {
             self.add(Entry(Reason::Retirement, Via::Cluster, None));
         }
-        self.must_keep_files &= self.has(Reason::Broken) || self.has(Reason::Hold);
+        let has_order = [Reason::Cordon, Reason::Drain, Reason::Maintenance].iter().any(|it| self.has(*it));
+        self.must_keep_files &=
+            self.has(Reason::Broken) || self.has(Reason::Hold) || (self.belongs_to_operator && has_order);
         if self.place == Place::Busy || self.is_gone() {
             return;
         }

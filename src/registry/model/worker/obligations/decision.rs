@@ -1,4 +1,4 @@
-//! The two pure functions that interpret a worker's records: [`decide`] says what they demand, and [`Undo::select`]
+//! The two pure functions that interpret a worker's records: [`decide`] says what they demand, and [`Undo::removes`]
 //! says which of them a command removes.
 //!
 //! | Question | The records that answer it, strictest first |
@@ -13,9 +13,11 @@
 //! kept. It overrules the records before it for the last two questions. Maintenance or a hold that is ordered later
 //! delays it. In both cases every record stays in the list.
 
-use super::record::UncordonEnds;
 use super::{Obligation, ObligationKind, Source};
 use crate::model::worker::{StateKind, StopOnly, WorkerState};
+
+/// The text with which the name of an account begins in an actor.
+const ACCOUNT_PREFIX: &str = "accounts/";
 
 /// The way in which an operator keeps a managed host from being deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,42 +89,42 @@ pub(crate) struct Undo<'a> {
 }
 
 impl Undo<'_> {
-    /// Returns a predicate that is `true` for the records to remove from a worker in this state.
-    ///
-    /// | The request | Of the records that its command ends, it removes |
-    /// |---|---|
-    /// | Names the worker, or has no source | All |
-    /// | Has a selection that gave one of them | Those of the selection, and those without a source |
-    /// | Has another selection | All, except other actors' orders for the named worker |
-    ///
-    /// If a selection has a cordon or drain to take back, its uncordon also spares the Maintenance of other actors,
-    /// which it could end only because the agent has been away.
-    pub(crate) fn select(self, records: &[Obligation], state: &WorkerState) -> impl Fn(&Obligation) -> bool {
-        let is_limited = self.is_limited_to_selection(records, state);
-        let is_own_cordon = |record: &Obligation| {
-            record.source == *self.source && matches!(record.kind, ObligationKind::Cordon | ObligationKind::Drain)
+    /// Returns `true` if the request removes this record from a worker in this state.
+    pub(crate) fn removes(self, record: &Obligation, state: &WorkerState) -> bool {
+        let is_in_scope = match record.kind {
+            ObligationKind::FailedCheck(_) | ObligationKind::Quarantine => true,
+            _ if record.is_operators_order() => self.acts_for(&record.audit.actor),
+            _ => self.source.selection().is_none(),
         };
-        let ends_own_cordon = self.command == UndoCommand::Uncordon && records.iter().any(is_own_cordon);
-
-        move |record| {
-            let is_own = *record.audit.actor == *self.actor;
-            let is_in_scope = match self.source {
-                Source::Selection(_) if ends_own_cordon && record.uncordon_ends == UncordonEnds::Always && !is_own => {
-                    false
-                }
-                Source::Selection(_) if is_limited => record.source == *self.source || record.source == Source::Unknown,
-                Source::Selection(_) => record.source != Source::Worker || is_own,
-                Source::Unknown | Source::Worker | Source::Job | Source::System => true,
-            };
-            is_in_scope && self.command.ends(record, state)
-        }
+        is_in_scope && self.command.ends(record, state)
     }
 
-    /// Returns `true` if the request only takes back what its own selection has ordered.
-    pub(crate) fn is_limited_to_selection(self, records: &[Obligation], state: &WorkerState) -> bool {
-        let is_own = |record: &Obligation| record.source == *self.source && self.command.ends(record, state);
-        matches!(self.source, Source::Selection(_)) && records.iter().any(is_own)
+    /// Returns `true` if the request, which has `removed` these records, retries a failure without forgiving it. Ending
+    /// the Maintenance of a whole host does not mean that somebody has inspected its failed workers.
+    pub(crate) fn only_retries(self, removed: &[Obligation]) -> bool {
+        let is_failure =
+            |it: &Obligation| matches!(it.kind, ObligationKind::FailedCheck(_) | ObligationKind::Quarantine);
+        self.source.selection().is_some()
+            && removed.iter().any(Obligation::is_operators_order)
+            && removed.iter().any(is_failure)
     }
+
+    /// Returns `true` if the request comes from `actor`, or names it.
+    ///
+    /// With accounts, an actor is recorded as `ACCOUNT (NAME)`, where the caller chooses only the name. Two accounts
+    /// may use the same one, so another account's order is named by its whole actor or by its account.
+    pub(crate) fn acts_for(self, actor: &str) -> bool {
+        let (account, name) = split_actor(self.actor);
+        let owner = split_actor(actor).0;
+        let names_owner = name == owner || Some(name) == owner.strip_prefix(ACCOUNT_PREFIX);
+        let is_signed = !name.is_empty() || account.starts_with(ACCOUNT_PREFIX);
+        self.actor == actor || (is_signed && (name == actor || names_owner))
+    }
+}
+
+/// Splits `ACCOUNT (NAME)` into its parts. The name is empty if the actor has another form.
+fn split_actor(actor: &str) -> (&str, &str) {
+    actor.strip_suffix(')').and_then(|rest| rest.split_once(" (")).unwrap_or((actor, ""))
 }
 
 impl UndoCommand {

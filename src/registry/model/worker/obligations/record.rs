@@ -5,8 +5,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::JobId;
+use crate::limits;
+use crate::model::account::Scope;
 use crate::model::lease::Declaration;
 use crate::model::worker::{AuditInfo, MaintenanceReason, ReasonClass, TargetState, Worker, WorkerState};
+use crate::scheduling::selector::Selector;
 use crate::time::LogTime;
 
 /// One reason why a worker must not be offered.
@@ -65,6 +68,31 @@ pub enum Source {
     Job,
     /// The registry, an agent or a host controller caused it.
     System,
+    /// An operator selected the worker by its host, so the host's later workers inherit the order. Requires
+    /// [`OWN_ORDERS_LEVEL`](limits::OWN_ORDERS_LEVEL).
+    Host(Arc<HostSelection>),
+}
+
+/// A selection that names hosts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostSelection {
+    /// The text that identifies the selection.
+    pub text: Arc<str>,
+    /// The labels that a later worker must have.
+    pub selector: Selector,
+    /// The pools that the operator has selected, and was allowed to manage.
+    pub pools: Scope,
+}
+
+impl Source {
+    /// Returns the text that identifies the selection, or `None` if this source is no selection.
+    pub fn selection(&self) -> Option<&Arc<str>> {
+        match self {
+            Self::Selection(text) => Some(text),
+            Self::Host(host) => Some(&host.text),
+            Self::Unknown | Self::Worker | Self::Job | Self::System => None,
+        }
+    }
 }
 
 /// Whether an uncordon ends an order, which otherwise only a resume does.
@@ -73,8 +101,8 @@ pub(crate) enum UncordonEnds {
     Never,
     /// The order belongs to a drain, and is cancelled with it until the worker has reached the ordered state.
     UntilCarriedOut,
-    /// The worker's agent has been away during the order. Release 0.5.0 stored a cordon in that case, so its scripts
-    /// end such an order with an uncordon.
+    /// The worker's agent was away during the order, below feature level 9. Release 0.5.0 stored a cordon in that case,
+    /// so its scripts end such an order with an uncordon.
     Always,
 }
 
@@ -132,7 +160,12 @@ impl Obligation {
         Some(Self::new(kind, Source::System, AuditInfo::blank(worker.entered.at)))
     }
 
-    /// Returns `true` if an uncordon of the named worker removes this record.
+    /// Returns `true` for an order that an operator has given, as opposed to one of the cluster.
+    pub(crate) fn is_operators_order(&self) -> bool {
+        self.kind.is_order() && self.source != Source::System
+    }
+
+    /// Returns `true` if an uncordon by its actor removes this record.
     pub fn ends_with_uncordon(&self) -> bool {
         matches!(self.kind, ObligationKind::Cordon | ObligationKind::Drain) || self.uncordon_ends != UncordonEnds::Never
     }
@@ -146,16 +179,18 @@ impl Obligation {
     ///
     /// | The two drains | Corrected |
     /// |---|---|
-    /// | Neither has a source, as for released clients | Yes |
+    /// | Neither has a source, below feature level 9 | Yes |
     /// | Different actors | No |
     /// | The same actor, and the new one is for a selection | If the earlier one has that source or none |
     /// | The same actor, otherwise | Yes |
-    pub(super) fn is_corrected_by(&self, drain: &Self) -> bool {
+    pub(super) fn is_corrected_by(&self, drain: &Self, feature_level: u32) -> bool {
         let is_same_actor = self.audit.actor == drain.audit.actor;
-        match (&self.source, &drain.source) {
-            (Source::Unknown, Source::Unknown) => true,
-            (earlier, Source::Selection(_)) => is_same_actor && [&Source::Unknown, &drain.source].contains(&earlier),
-            _ => is_same_actor,
+        match (&self.source, drain.source.selection()) {
+            (Source::Unknown, _) if drain.source == Source::Unknown => {
+                is_same_actor || feature_level < limits::OWN_ORDERS_LEVEL
+            }
+            (Source::Unknown, _) | (_, None) => is_same_actor,
+            (earlier, selection) => is_same_actor && earlier.selection() == selection,
         }
     }
 

@@ -310,7 +310,6 @@ impl Chaos {
             return None;
         }
 
-        // Ready workers come first, because only their uncordon leads to `Admit`.
         let worker = self.worker(&[Ready]).or_else(|| self.worker(&[Cleaning, Lost, Maintenance]))?;
         let operation = match worker.state.kind() {
             _ if worker.cordon.is_some() => Operation::Uncordon,
@@ -319,7 +318,10 @@ impl Chaos {
             _ if worker.pending_move.is_some() => Operation::Resume,
             _ => return None,
         };
-        Some(Command::Operate { worker: worker.id, operation, actor: "operator".into(), reason: "".into(), etag: None })
+        let orders =
+            worker.list_obligations().into_iter().filter(|record| ["ann", "bob"].contains(&&*record.audit.actor));
+        let actor = orders.map(|order| order.audit.actor).next().unwrap_or_else(|| "operator".into());
+        Some(Command::Operate { worker: worker.id, operation, actor, reason: "".into(), etag: None })
     }
 
     pub(super) fn create_or_delete(&mut self) -> Command {
@@ -383,7 +385,13 @@ impl Chaos {
 
     pub(super) fn recheck(&mut self) -> Option<Command> {
         let worker = self.worker(&[StateKind::Available, StateKind::Ready])?;
-        Some(Command::RecheckWorker { worker: worker.id, token: worker.token })
+        let (worker, token) = (worker.id, worker.token);
+        let only_checks = self.bench.state.feature_level() >= limits::IDLE_HEALTH_LEVEL && self.rng.chance(400);
+        Some(if only_checks {
+            Command::CheckWorker { worker, token }
+        } else {
+            Command::RecheckWorker { worker, token }
+        })
     }
 
     pub(super) fn describe(&mut self) -> Option<Command> {

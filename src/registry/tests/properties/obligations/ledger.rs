@@ -25,10 +25,6 @@ pub(super) struct Ledger {
     /// The target of a drain that can still be cancelled.
     drain: Option<TargetState>,
     held_since: Option<LogTime>,
-    /// Whether there is an order for Maintenance during which the agent was away, which an uncordon also ends.
-    has_maintenance_of_absence: bool,
-    /// The same for a hold that was ordered while the agent was away.
-    has_hold_of_absence: bool,
     /// Whether the worker last entered Maintenance because of a hold.
     shows_hold: bool,
 }
@@ -38,14 +34,7 @@ impl Ledger {
     pub(super) fn check_offer(&self) -> Checked {
         let entries = [
             (self.is_declared, "a declaration"),
-            (
-                !self.orders.is_empty()
-                    || self.drain.is_some()
-                    || self.is_held()
-                    || self.has_maintenance_of_absence
-                    || self.is_retired,
-                "an order",
-            ),
+            (!self.orders.is_empty() || self.drain.is_some() || self.is_held() || self.is_retired, "an order"),
             (self.is_cordoned, "a cordon"),
             (self.job.is_some(), "an uncleaned job"),
         ];
@@ -54,17 +43,12 @@ impl Ledger {
     }
 
     pub(super) fn is_held(&self) -> bool {
-        self.held_since.is_some() || self.has_hold_of_absence
+        self.held_since.is_some()
     }
 
     /// Returns `true` if the ledger has an entry that does not end by itself.
     pub(super) fn needs_operator(&self) -> bool {
-        self.is_declared
-            || self.is_retired
-            || self.is_cordoned
-            || !self.orders.is_empty()
-            || self.drain.is_some()
-            || self.has_maintenance_of_absence
+        self.is_declared || self.is_retired || self.is_cordoned || !self.orders.is_empty() || self.drain.is_some()
     }
 
     pub(super) fn declare(&mut self, epoch: Token, declared: Declaration) {
@@ -76,20 +60,10 @@ impl Ledger {
 
     /// Records an operation that was accepted while the worker was in the state `before`.
     pub(super) fn record(&mut self, operation: &Operation, before: StateKind, now: LogTime) {
-        let is_away = before == StateKind::Retired;
         match operation {
-            Operation::Maintain { .. } if is_away => self.has_maintenance_of_absence = true,
-            Operation::Hold { .. } if is_away => self.has_hold_of_absence = true,
-            Operation::Drain { then: TargetState::Maintenance, .. } if is_away => {
-                self.is_cordoned = true;
-                self.drain = None;
-                self.has_maintenance_of_absence = true;
-            }
             Operation::Cordon => self.is_cordoned = true,
             Operation::Uncordon => {
                 self.is_cordoned = false;
-                self.has_maintenance_of_absence = false;
-                self.has_hold_of_absence = false;
                 self.drain = None;
             }
             Operation::Drain { then, .. } => {
@@ -101,17 +75,12 @@ impl Ledger {
             Operation::Hold { .. } => self.held_since = Some(now),
             Operation::Resume => {
                 self.revoke_orders(|_| true);
-                self.has_maintenance_of_absence = false;
-                self.has_hold_of_absence = false;
                 self.is_declared &= before != StateKind::Maintenance;
-            }
-            Operation::Depart { .. } => {
-                self.has_maintenance_of_absence |= self.revoke_orders(|then| then == TargetState::Maintenance);
             }
             Operation::OfLease { operation, .. } | Operation::WithSource { operation, .. } => {
                 self.record(operation, before, now)
             }
-            Operation::Release | Operation::ConfirmStopped { .. } => {}
+            Operation::Depart { .. } | Operation::Release | Operation::ConfirmStopped { .. } => {}
         }
     }
 
@@ -139,7 +108,6 @@ impl Ledger {
             }
             Some(StateKind::Cleaning) if moved.step == Some(Step::Retry) && self.shows_hold => {
                 self.held_since.take_if(|since| now.since(*since) >= spec.retention.hold_max_age);
-                self.has_hold_of_absence = false;
             }
             // The agent never learned of the retirement. Its cause is still in the ledger, and can now be revoked.
             Some(StateKind::Cleaning) if moved.from.is_none() => self.is_retired = false,
