@@ -224,6 +224,12 @@ class Tab:
     def type(self, text):
         self.call("Input.insertText", text=text)
 
+    def give_name(self, name):
+        """Fills in the name that a dialog asks for if the cluster has no accounts."""
+        self.click("dialog label", "Your name")
+        self.run("document.activeElement.select()")
+        self.type(name)
+
     def press(self, key):
         code, text = KEYS.get(key, (ord(key[0].upper()), key))
         what = {"key": key, "windowsVirtualKeyCode": code}

@@ -37,6 +37,7 @@ def test_operator_confirms_that_a_holder_has_stopped(browser: Browser, new_clust
         console.click("main button", "Confirm stopped…")
         console.shows("Warning: Remuda cannot verify this.")
         console.shows("remuda worker confirm-stopped default/phone")
+        console.give_name("bob")
         console.click("dialog button", "Confirm stopped")
         console.shows("Ready for a job.")
         console.hides("Confirm stopped…")

@@ -69,6 +69,7 @@ def test_an_order_never_meets_the_next_job(cluster, console):
     console.go(page)
     console.click("button", "Drain")
     console.click("dialog label", "stop it now")
+    console.give_name("bob")
     console.shows("first-job, which has run for")
     old = console.until("document.querySelector('dialog .command code').textContent")
     # Make sure that the next job can only get this same worker.
@@ -86,8 +87,6 @@ def test_an_order_never_meets_the_next_job(cluster, console):
     console.click("dialog button[type=submit]")
     cluster.until(worker, "READY")
     second.wait(60)
-    for name in (*others, worker.split("/")[1]):
-        cluster.run("worker", "uncordon", f"default/{name}")
 
 
 def test_a_page_outlives_the_leader(new_cluster, browser):

@@ -138,7 +138,8 @@ def test_an_order_is_what_its_command_says(cluster, console):
     console.click("button", "Drain")
     console.shows("Nobody holds it, so nothing is interrupted.")
     console.click("dialog label", "Maintenance")
-    console.click("dialog input[type=text]")
+    console.give_name("bob")
+    console.click("dialog label", "Reason")
     console.type("kernel's update")
     command = console.until(SHOWN)
     assert "worker drain default/w-3 " in command
@@ -150,8 +151,9 @@ def test_an_order_is_what_its_command_says(cluster, console):
     for order in ("Resume", "Uncordon"):
         console.click("main button", order)
         console.click("dialog button[type=submit]", order)
-        console.until("!document.querySelector('dialog')")
-        cluster.run("worker", order.lower(), "default/w-4")
+        console.shows("Removed: ")
+        console.click("dialog button", "Close")
+        cluster.run("worker", order.lower(), "default/w-4", "--actor", "bob")
         cluster.until("default/w-4", "READY" if order == "Resume" else "AVAILABLE")
         cluster.until("default/w-3", "READY" if order == "Resume" else "AVAILABLE")
 
@@ -160,6 +162,7 @@ def test_an_order_to_many_stops_only_the_jobs_that_were_shown(console):
     console.go("#/")
     console.run(f"{MANY}.then(() => null)")
     console.click("dialog label", "Now")
+    console.give_name("bob")
     console.click("dialog button[type=submit]")
     console.until("!document.querySelector('dialog')")
     assert sorted(console.run("window.given")) == ["1", "1", "2", "3", "4", "5", "6"]

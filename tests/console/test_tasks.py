@@ -7,7 +7,7 @@ Each click targets visible text, so a test fails if a user could not find the ne
 def test_a_job_that_waits_is_helped(cluster, console):
     cluster.agent("card-1", card="u250")
     cluster.until("default/card-1", "AVAILABLE")
-    cluster.run("worker", "maintenance", "default/card-1", "--reason", "new card")
+    cluster.run("worker", "maintenance", "default/card-1", "--reason", "new card", "--actor", "bob")
     job = cluster.job("synthesis", "true", selector="card=u250")
     console.go("#/")
     console.shows("synthesis waits for card=u250")
@@ -16,6 +16,7 @@ def test_a_job_that_waits_is_helped(cluster, console):
     console.click("main a", "See the one out of use")
     console.shows("(new card)")
     console.click("main button", "Resume…")
+    console.give_name("bob")
     console.click("dialog button", "Resume")
     assert job.wait(30) == 0
     console.shows("No jobs are waiting")
@@ -27,12 +28,10 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     for worker in workers:
         cluster.until(f"default/{worker}", "AVAILABLE")
     job = cluster.job("goes-on", "sleep", "600", selector="rack=7")
-    # A job on another host must not be matched just because it has the same name as this host's agent.
+    # A job on another host must not be matched just because it has the same name as this host.
     cluster.agent("rack-8-a", rack="8")
     cluster.until("default/rack-8-a", "AVAILABLE")
-    other = cluster.job(
-        cluster.query("worker", "get", "default/rack-7-a")["worker"]["agent"], "sleep", "600", selector="rack=8"
-    )
+    other = cluster.job("vm-7", "sleep", "600", selector="rack=8")
     cluster.until("default/rack-8-a", "BUSY")
     console.go("#/")
     console.click("button", "Find a worker, job, host or pool")
@@ -40,13 +39,14 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     console.click("dialog a", "goes-on")
     console.shows("goes-on has run for")
     console.click("main a", "host vm-7")
-    console.shows("For all 2:")
+    console.shows("For host vm-7:")
     console.click("main button", "Maintenance…")
     console.shows("1 job keeps running; each worker goes to Maintenance after its return.")
     console.click("dialog label", "Reason")
     console.type("disk errors")
+    console.give_name("bob")
     console.click("dialog button", "Maintenance")
-    console.shows("goes-on, then Maintenance by console (disk errors)")
+    console.shows("goes-on, then Maintenance by bob (disk errors)")
     job.terminate()
     job.wait(60)
     other.terminate()
@@ -59,29 +59,6 @@ def test_a_sick_host_goes_out_of_service_and_comes_back(cluster, console):
     for worker in workers:
         cluster.until(f"default/{worker}", "AVAILABLE")
     console.until("[...document.querySelectorAll('.rows .tr')].every((row) => row.textContent.includes('Available'))")
-
-
-def test_resuming_a_host_leaves_a_colleagues_order_in_force(cluster, console):
-    workers = ["rack-9-a", "rack-9-b"]
-    cluster.agent(*workers, host="vm-9")
-    for worker in workers:
-        cluster.until(f"default/{worker}", "AVAILABLE")
-    cluster.run("worker", "maintenance", "default/rack-9-a", "--actor", "ann", "--reason", "<b>bad disk</b>")
-    cluster.run("worker", "maintenance", "--host", "vm-9", "--actor", "bob")
-
-    console.go("#/workers/default/rack-9-a")
-    console.shows("Maintenance by ann: <b>bad disk</b>")
-    console.shows("Maintenance of host=vm-9 by bob")
-    console.click("main a", "host vm-9")
-    console.shows("For all 2:")
-    console.click("main button", "Resume…")
-    console.shows("This undoes only the orders for the whole host.")
-    console.click("dialog button", "Resume")
-
-    cluster.until("default/rack-9-b", "AVAILABLE")
-    console.until("!document.querySelector('dialog')")
-    kept = cluster.until("default/rack-9-a", "MAINTENANCE")
-    assert [obligation["actor"] for obligation in kept["obligations"]] == ["ann"]
 
 
 def test_the_pool_that_needs_two_more_workers_is_named(cluster, console):

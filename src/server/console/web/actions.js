@@ -2,19 +2,25 @@
 // command. The dialog always opens with the least disruptive options, and does not remember earlier choices.
 import { announce, h, refill } from "./dom.js";
 import { plural, shortName } from "./format.js";
-import { ACTIONS, commands, sendAction, workersWithHostOrder } from "./orders.js";
+import { ACTIONS, commands, isRetiredForGood, recipients, sendAction } from "./orders.js";
+import { actorField } from "./session.js";
 import { workerState } from "./states.js";
-import { readOnlyReason } from "./store.js";
+import { readOnlyReason, state } from "./store.js";
+import { describeObligation } from "./why.js";
 
 /**
  * @typedef {import("./types.d.ts").Worker} Worker
  * @typedef {import("./types.d.ts").ActionOptions} ActionOptions
  * @typedef {import("./types.d.ts").PoolContext} PoolContext
+ * @typedef {import("./types.d.ts").HostSelection} HostSelection
+ * @typedef {import("./types.d.ts").Outcome} Outcome
  * @typedef {import("./orders.js").Verb} Verb
  */
 
-/** The maximum number of requests in flight when an action applies to several workers. */
-const MAX_CONCURRENT_ACTIONS = 4;
+/** The maximum number of workers that one sentence names, and of errors that the dialog shows. */
+const MAX_LISTED = 8;
+/** The kinds of obligation that operators give. */
+const ORDER_KINDS = ["KIND_CORDON", "KIND_DRAIN", "KIND_MAINTENANCE", "KIND_HOLD", "KIND_RETIREMENT"];
 /**
  * How often the dialog is refreshed, and how long its submit button is disabled after the worker's state or lease
  * changes. The delay gives the user time to read the new text.
@@ -56,77 +62,116 @@ export function copyable(text) {
   };
 }
 
-/**
- * Returns the workers to which an action is sent.
- * @param {Verb} verb @param {Worker[]} all @param {string | undefined} host
- */
-function eligibleWorkers(verb, all, host) {
-  const ordered = workersWithHostOrder(verb, all, host);
-  return ordered.length ? ordered : all.filter(ACTIONS[verb].can);
-}
+/** Explains why an action does not apply to a worker. @param {Verb} verb */
+const skipReason = (verb) => ACTIONS[verb].only?.not ?? "It is retired.";
+
+/** Formats a host, with the pool if the view is limited to one. @param {HostSelection} host */
+export const formatHost = ({ name, pool }) => `host ${name}${pool ? ` in pool ${pool}` : ""}`;
 
 /**
  * Returns sentences that describe what an action will do, and how many of the workers it skips.
  * @param {Verb} verb @param {Worker[]} all @param {ActionOptions} chosen @param {PoolContext} poolContext
- * @param {string | undefined} host
+ * @param {HostSelection} [host]
  */
 function describeEffects(verb, all, chosen, poolContext, host) {
-  const action = ACTIONS[verb];
-  const eligible = eligibleWorkers(verb, all, host);
-  const [worker] = eligible;
-  if (!worker) return [`Its state has changed. ${action.not}`];
+  const { effects, many, only, isUndo } = ACTIONS[verb];
+  const targets = recipients(verb, all, host);
+  const [worker] = targets;
+  if (!worker) return [`Its state has changed. ${skipReason(verb)}`];
 
-  const effects = all.length === 1
-    ? action.effects(worker, chosen, poolContext)
-    : action.many(eligible.filter((one) => one.lease).length, chosen, poolContext);
-  const skipped = all.length - eligible.length;
-  const leftOut = `${plural(skipped, "worker is", "workers are")} left out.`;
-  if (workersWithHostOrder(verb, all, host).length) {
-    const scope = "This undoes only the orders for the whole host. A worker that is out for another reason stays out.";
-    return [...effects, scope, skipped ? leftOut : ""].filter(Boolean);
-  }
-
-  const skipReason = skipped === 1
-    ? action.not
-    : action.not.replace("It is", "They are").replace("Its agent is", "Their agents are");
-  const isUndo = verb === "resume" || verb === "uncordon";
-  const scope = host && isUndo ? "Another operator's orders for single workers stay in force." : "";
-  return [...effects, scope, skipped ? `${leftOut} ${skipReason}` : ""].filter(Boolean);
+  const skipped = all.length - targets.length;
+  return [
+    ...all.length === 1 && effects
+      ? effects(worker, chosen, poolContext)
+      : many(targets.filter((one) => one.lease).length, chosen, poolContext, host),
+    host && !only && !isUndo ? "The order also covers the host's workers that are already out of service." : "",
+    skipped ? `${plural(skipped, "worker is", "workers are")} left out, because this does not apply.` : "",
+  ].filter(Boolean);
 }
 
-/**
- * Sends an action for each worker, a few at a time, and returns the failures.
- * @param {Verb} verb @param {Worker[]} workers @param {ActionOptions} chosen @param {string | undefined} host
- */
-async function sendToAll(verb, workers, chosen, host) {
-  /** @type {{worker: Worker, problem: import("./api.js").ApiError}[]} */
-  const refused = [];
-  const remaining = [...workers];
-  const next = async () => {
-    for (let worker = remaining.shift(); worker; worker = remaining.shift()) {
-      const problem = await sendAction(verb, worker, chosen, host);
-      if (problem) refused.push({ worker, problem });
-    }
-  };
-  await Promise.all(Array.from({ length: MAX_CONCURRENT_ACTIONS }, next));
-  return refused;
-}
+/** Returns true if a failed request may still have taken effect. @param {import("./api.js").ApiError} problem */
+const isOutcomeUnknown = (problem) => !problem.code || problem.facts.outcome === "unknown";
 
 /**
  * Describes a failed request, with a warning if the action may still have taken effect.
  * @param {import("./api.js").ApiError} problem
  */
 function describeError(problem) {
-  const unknown = !problem.code || problem.facts.outcome === "unknown";
-  const warning = unknown ? " The action may still have taken effect: check the worker before you try again." : "";
+  const warning = isOutcomeUnknown(problem)
+    ? " The action may still have taken effect: check the worker before you try again."
+    : "";
   return [problem.message, warning, problem.reason ? [" ", h("code", {}, problem.reason)] : null];
 }
 
 /**
- * Creates the radio buttons for an action's options. Options that apply to none of the workers are hidden.
- * @param {Verb} verb @param {Worker[]} eligible @param {ActionOptions} chosen @param {() => void} changed
+ * Renders one line for each distinct obligation, with the workers that have it.
+ * @param {string} heading @param {Outcome[]} outcomes
+ * @param {(response: NonNullable<Outcome["response"]>) => import("./types.d.ts").Obligation[] | undefined} pick
  */
-function optionFields(verb, eligible, chosen, changed) {
+function obligationLines(heading, outcomes, pick) {
+  const all = outcomes.flatMap(({ subject, response }) =>
+    (response && pick(response) || []).map((obligation) => ({ subject, text: describeObligation(obligation).join("") }))
+  );
+  return [...Map.groupBy(all, ({ text }) => text)].map(([text, group]) => {
+    const names = group.map(({ subject }) => subject).sort().slice(0, MAX_LISTED).join(", ");
+    const more = group.length > MAX_LISTED ? ` and ${group.length - MAX_LISTED} more` : "";
+    return h("p", {}, h("b", {}, heading), ` ${text} `, h("span", { class: "dim" }, `(${names}${more})`));
+  });
+}
+
+/**
+ * Renders the cluster's responses: what an undo has removed, what remains, and the errors.
+ * @param {Outcome[]} outcomes @param {boolean | undefined} isUndo
+ */
+function describeOutcomes(outcomes, isUndo) {
+  const failed = outcomes.filter(({ error }) => error).sort((a, b) => Number(!b.isSkipped) - Number(!a.isSkipped));
+  const errors = failed.slice(0, MAX_LISTED).map(({ subject, error, isSkipped }) =>
+    h("p", {}, h("b", {}, isSkipped ? "Skipped:" : "Failed:"), ` ${subject}: `, error && describeError(error))
+  );
+  if (failed.length > MAX_LISTED) errors.push(h("p", {}, `and ${failed.length - MAX_LISTED} more`));
+  if (!isUndo) return [h("b", {}, `Done for ${plural(outcomes.length - failed.length, "worker")}.`), errors];
+
+  const removed = obligationLines("Removed:", outcomes, (response) => response.removed);
+  // A retired worker is out of service anyway, and a worker that is being cleaned needs nothing more.
+  const remaining = obligationLines(
+    "Still kept out by:",
+    outcomes,
+    ({ worker }) =>
+      worker.obligations?.filter(({ kind }) =>
+        !isRetiredForGood(worker) && (kind !== "KIND_UNCLEANED_JOB" || workerState(worker) !== "CLEANING")
+      ),
+  );
+  const isKnown = !failed.some(({ error }) => error && isOutcomeUnknown(error));
+  return [!removed.length && isKnown && h("b", {}, "Nothing was removed."), removed, remaining, errors];
+}
+
+/**
+ * Creates the choice of whose orders an undo ends. `value` is empty for the user's own.
+ * @param {Worker[]} workers @param {() => void} onchange
+ */
+function orderOwnerField(workers, onchange) {
+  const select = h("select", { name: "owner", onchange }, h("option", { value: "" }, "My own"));
+  const element = h("label", { class: "field" }, "Whose orders to end", select);
+  return {
+    element,
+    value: () => select.value,
+    /** Adds the actors of new orders. None is removed, so that the choice never changes by itself. @param {string} own */
+    update(own) {
+      const ownOnOrders = state.account ? `${state.account} (${own})` : own;
+      for (const { kind, actor } of workers.flatMap((worker) => worker.obligations ?? [])) {
+        const isNew = actor && actor !== ownOnOrders && ![...select.options].some(({ value }) => value === actor);
+        if (isNew && ORDER_KINDS.includes(kind)) select.append(h("option", { value: actor }, actor));
+      }
+      element.hidden = select.length === 1;
+    },
+  };
+}
+
+/**
+ * Creates the radio buttons for an action's options.
+ * @param {Verb} verb @param {ActionOptions} chosen @param {() => void} changed
+ */
+function optionFields(verb, chosen, changed) {
   return (ACTIONS[verb].fields ?? []).map((field) => {
     const options = field.values.map(([value, label]) => {
       const onchange = () => {
@@ -142,20 +187,19 @@ function optionFields(verb, eligible, chosen, changed) {
       });
       return h("label", {}, input, h("span", {}, label));
     });
-    const hidden = field.asked && !eligible.some(field.asked);
-    return h("fieldset", { hidden }, h("legend", {}, field.label), h("div", { class: "choices" }, options));
+    return h("fieldset", {}, h("legend", {}, field.label), h("div", { class: "choices" }, options));
   });
 }
 
 /**
- * Opens the confirmation dialog for an action. Workers to which the action does not apply are skipped.
+ * Opens the confirmation dialog for an action. It closes only if an order has succeeded for every worker.
  * @param {Verb} verb @param {Worker[]} all @param {() => PoolContext} poolContext returns the pool's current state
- * @param {string} [host] the `host` label, if the workers were selected by their host
+ * @param {HostSelection} [host] the host, if the workers were selected by their `host` label
  */
 export function ask(verb, all, poolContext, host) {
   const action = ACTIONS[verb];
   /** @type {ActionOptions} */
-  const chosen = { reason: "" };
+  const chosen = { reason: "", actor: "" };
   for (const field of action.fields ?? []) chosen[field.name] = field.values[0]?.[0] ?? "";
   const holders = () =>
     all.map((worker) => `${workerState(worker)} ${worker.lease?.epoch} ${worker.handover?.deadlineMs}`).join();
@@ -164,27 +208,33 @@ export function ask(verb, all, poolContext, host) {
    * The workers to which the action applies, as the dialog last showed them. They are copies, because the originals
    * keep changing while the user reads and while requests are sent.
    */
-  let eligible = eligibleWorkers(verb, all, host);
+  let seen = /** @type {Worker[]} */ ([]);
   const list = h("ul", { class: "effects" });
-  const refusal = h("div", { class: "refusal", role: "alert" });
+  const result = h("div", { class: "refusal", role: "alert" });
   const line = copyable("");
   const submitButton = h("button", { type: "submit", class: "primary" }, action.label);
   const update = () => {
     // Pause only for a single worker. In a busy pool some lease is always changing, and only the totals matter.
     if (lastHolders !== holders() && all.length === 1) pausedUntil = Date.now() + CONFIRM_DELAY_MS;
     lastHolders = holders();
-    eligible = eligibleWorkers(verb, all, host).map((worker) => ({ ...worker }));
+    seen = recipients(verb, all, host).map((worker) => ({ ...worker }));
+    owner?.update(actor.value());
+    chosen.owner = owner?.value() ?? "";
+    chosen.actor = chosen.owner || actor.value();
+
     fields.forEach((field, i) => {
       const asked = action.fields?.[i]?.asked;
-      field.hidden = Boolean(asked) && !eligible.some((worker) => asked?.(worker));
+      field.hidden = Boolean(asked) && !seen.some((worker) => asked?.(worker));
     });
     refill(list, describeEffects(verb, all, chosen, poolContext(), host).map((text) => h("li", {}, text)));
-    line.set(commands(verb, eligible, chosen, host));
-    submitButton.disabled = !eligible.length || sending || Date.now() < pausedUntil || Boolean(readOnlyReason());
+    line.set(commands(verb, seen, chosen, host));
+    submitButton.disabled = !seen.length || sending || Date.now() < pausedUntil || Boolean(readOnlyReason());
     submitButton.title = readOnlyReason();
-    submitButton.classList.toggle("harsh", Boolean(action.harsh?.(chosen)));
+    submitButton.classList.toggle("harsh", Boolean(action.harsh?.(chosen) || chosen.owner));
   };
-  const fields = optionFields(verb, eligible, chosen, update);
+  const fields = optionFields(verb, chosen, update);
+  const actor = actorField(update);
+  const owner = action.isUndo ? orderOwnerField(all, update) : undefined;
   const timer = setInterval(() => {
     if (!sending) update();
   }, REFRESH_MS);
@@ -193,37 +243,39 @@ export function ask(verb, all, poolContext, host) {
     event.preventDefault();
     if (sending || submitButton.disabled) return;
     [sending, submitButton.disabled] = [true, true];
-    const targets = [...eligible];
-    const refused = await sendToAll(verb, targets, { ...chosen }, host);
-    if (!refused.length) {
+    actor.remember();
+    refill(result);
+    const outcomes = await sendAction(verb, seen, { ...chosen }, host);
+    if (!action.isUndo && outcomes.length && outcomes.every(({ response }) => response)) {
       dialog.close();
       return announce(`${action.label}: done`);
     }
+
     sending = false;
-    const done = targets.length - refused.length;
-    const errors = refused.slice(0, 5).map(({ worker, problem }) =>
-      h("p", {}, all.length > 1 ? `${shortName(worker.name)}: ` : "", describeError(problem))
-    );
-    const more = refused.length > 5 ? h("p", {}, `and ${refused.length - 5} more`) : null;
-    refill(refusal, h("b", {}, done ? `Done for ${done}, refused for ${refused.length}.` : "Refused."), errors, more);
+    refill(result, describeOutcomes(outcomes, action.isUndo));
+    result.classList.toggle("accepted", outcomes.every(({ response }) => response));
+    cancel.textContent = "Close";
+    cancel.focus();
   };
   const oninput = (/** @type {Event} */ event) => {
     chosen.reason = /** @type {HTMLInputElement} */ (event.target).value.trim();
     update();
   };
-  const reason = h("input", { type: "text", maxlength: "256", autocomplete: "off", oninput });
-  const subject = all.length === 1 && all[0] ? shortName(all[0].name) : plural(eligible.length, "worker");
+  const reason = h("input", { type: "text", name: "reason", maxlength: "256", autocomplete: "off", oninput });
+  const named = all.length === 1 && all[0] ? shortName(all[0].name) : plural(recipients(verb, all).length, "worker");
   const cancel = h("button", { type: "button", class: "plain", onclick: () => dialog.close() }, "Cancel");
   const form = h(
     "form",
     { method: "dialog", onsubmit: submit },
-    h("h2", { id: "asks" }, `${action.title ?? action.label} ${subject}`),
+    h("h2", { id: "asks" }, `${action.title ?? action.label} ${host ? formatHost(host) : named}`),
     fields,
     h("h3", {}, "What happens"),
     list,
     h("label", { class: "field" }, "Reason ", h("span", { class: "dim" }, "visible to others"), reason),
+    actor.element,
+    owner?.element,
     line.element,
-    refusal,
+    result,
     h("div", { class: "buttons" }, cancel, submitButton),
   );
   const dialog = openDialog({ "aria-labelledby": "asks" }, form);
@@ -250,11 +302,11 @@ export function openDialog(props, ...content) {
  * Creates the action buttons for these workers. Each button keeps its position, and a disabled one explains why it is
  * disabled.
  * @param {Worker[]} all @param {() => PoolContext} poolContext @param {string} [recommended] the action to highlight
- * @param {string} [host] the `host` label, if the workers were selected by their host
+ * @param {HostSelection} [host] the host, if the workers were selected by their `host` label
  */
 export function actionButtons(all, poolContext, recommended, host) {
   const disabledReason = (/** @type {Verb} */ verb) =>
-    readOnlyReason() || (all.some(ACTIONS[verb].can) ? "" : ACTIONS[verb].not);
+    readOnlyReason() || (recipients(verb, all, host).length ? "" : skipReason(verb));
   // Read the action at click time, because `refill` may have reused the button for another action.
   const onClick = (/** @type {Event} */ event) => {
     const verb = /** @type {Verb} */ (/** @type {HTMLElement} */ (event.currentTarget).dataset.verb);
@@ -262,14 +314,9 @@ export function actionButtons(all, poolContext, recommended, host) {
     else ask(verb, all, poolContext, host);
   };
   /** @type {Verb[]} */
-  const verbs = [
-    all.every(ACTIONS.uncordon.can) ? "uncordon" : "cordon",
-    "drain",
-    "maintenance",
-    all.every(ACTIONS.release.can) ? "release" : "resume",
-    "retire",
-  ];
-  if (all.some(ACTIONS["confirm-stopped"].can)) verbs.push("confirm-stopped");
+  const verbs = ["cordon", "uncordon", "drain", "maintenance", "resume", "retire"];
+  if (recipients("release", all).length === all.length) verbs.push("release");
+  if (recipients("confirm-stopped", all).length) verbs.push("confirm-stopped");
   const button = (/** @type {Verb} */ verb) => {
     const why = disabledReason(verb);
     const props = {

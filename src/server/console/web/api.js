@@ -104,7 +104,8 @@ async function retryIfPageExpired(maxAttempts, read) {
 }
 
 /**
- * Fetches all pages of a list. `field` names the response field that contains the items.
+ * Fetches all pages of a list. `field` names the response field that contains the items. The read is stale unless the
+ * request has its own `read` options.
  * @param {string} method @param {object} request @param {string} field @returns {Promise<any[]>}
  */
 export const list = (method, request, field) =>
@@ -113,7 +114,7 @@ export const list = (method, request, field) =>
     const items = [];
     let pageToken = "";
     do {
-      const page = { ...request, ...STALE, pageSize: PAGE_SIZE, ...(pageToken ? { pageToken } : {}) };
+      const page = { ...STALE, ...request, pageSize: PAGE_SIZE, ...(pageToken ? { pageToken } : {}) };
       const response = await retryIfPageExpired(PAGE_ATTEMPTS, () => call(method, page));
       for (const item of response[field] ?? []) items.push(item);
       pageToken = response.nextPageToken ?? "";

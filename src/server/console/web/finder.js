@@ -9,7 +9,7 @@ import { state } from "./store.js";
 /** The maximum number of results. The user can type more to narrow the search. */
 const MAX_RESULTS = 12;
 /** The worker fields that the search needs. */
-const FIELDS = "name,state,labels,agent,executionEndpoint,lease.jobId,lease.epoch";
+const FIELDS = "name,state,labels,executionEndpoint,lease.jobId,lease.epoch";
 /** The number of recently ended jobs to search. */
 const MAX_ENDED_JOBS = 1000;
 
@@ -36,11 +36,8 @@ export function search(text, workers, waiters, ended = []) {
       add({ href: jobUrl(waiterAsJob(waiter)), what: "READY", name: jobId, about });
     }
   }
-  const hosts = new Map(workers.map((worker) => [worker.agent ?? "", worker]));
-  for (const [agent, worker] of hosts) {
-    if (isOnHost(worker, text)) {
-      add({ href: hostUrl("-", agent), what: "AVAILABLE", name: hostOf(worker), about: "host" });
-    }
+  for (const host of new Set(workers.filter((worker) => isOnHost(worker, text)).map(hostOf))) {
+    if (host) add({ href: hostUrl(host), what: "AVAILABLE", name: host, about: "host" });
   }
   for (const worker of workers) {
     const [href, name] = [resourceUrl(worker.name), shortName(worker.name)];

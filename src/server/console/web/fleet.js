@@ -18,6 +18,7 @@ const EMPTY = {
   agent: undefined,
   executionEndpoint: undefined,
   cordon: undefined,
+  obligations: undefined,
   run: undefined,
   lease: undefined,
   maintenance: undefined,

@@ -147,22 +147,16 @@ function endpointOf({ executionEndpoint }) {
   const [, host = "", port = ""] = executionEndpoint?.match(/^https?:\/\/(\[.*?\]|[^:/#]*)(:\d+)?/) ?? [];
   return isLoopback(host) ? `${host}${port}` : host;
 }
-/**
- * Returns the display name of a worker's host: its `host` or `hostname` label, or else its address.
- * @param {import("./types.d.ts").Worker} worker
- */
-export const hostOf = (worker) => worker.labels?.host || worker.labels?.hostname || endpointOf(worker);
+/** Returns a worker's `host` label, or an empty string. @param {import("./types.d.ts").Worker} worker */
+export const hostOf = (worker) => worker.labels?.host ?? "";
 /**
  * Returns true if the name or address of a worker's host contains `text`, which must be lowercase.
  * @param {import("./types.d.ts").Worker} worker @param {string} text
  */
 export const isOnHost = (worker, text) =>
   [hostOf(worker), endpointOf(worker)].some((host) => host.toLowerCase().includes(text));
-/**
- * Returns the URL of the page that lists a host's workers.
- * @param {string} pool a pool's ID, or `-` for all pools @param {string} agent
- */
-export const hostUrl = (pool, agent) => `#/pools/${pool}?${new URLSearchParams({ labels: agent, by: "host" })}`;
+/** Returns the URL of the page that lists a host's workers in all pools. @param {string} host the `host` label */
+export const hostUrl = (host) => `#/pools/-?${new URLSearchParams({ labels: `host=${host}` })}`;
 /** Returns true if `host` is a loopback address or `localhost`, with or without a port. @param {string} host */
 export const isLoopback = (host) => /^(127(\.\d+){3}|\[::1\]|localhost)(:\d+)?$/.test(host);
 

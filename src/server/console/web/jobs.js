@@ -4,6 +4,7 @@ import { ApiError, call, list, STALE } from "./api.js";
 import { announce, h, refill } from "./dom.js";
 import { hostOf, poolId, workerId } from "./format.js";
 import { quote } from "./orders.js";
+import { actorField } from "./session.js";
 import { glyph } from "./states.js";
 import { readOnlyReason, staleness, state } from "./store.js";
 
@@ -154,13 +155,15 @@ export function confirmStop(job) {
   const oninput = () =>
     line.set(`remuda stop ${reason.value ? `--reason=${quote(reason.value)} ` : ""}${exactName(job)}`);
   const reason = h("input", { type: "text", maxlength: "256", autocomplete: "off", oninput });
+  const actor = actorField();
   const submitButton = h("button", { type: "submit", class: "primary harsh" }, "Stop");
   const onsubmit = async (/** @type {Event} */ event) => {
     event.preventDefault();
     submitButton.disabled = true;
+    actor.remember();
     const which = job.waiter ? { waiter: job.epoch } : { worker: job.worker, epoch: job.epoch };
     try {
-      await call("JobService/StopJob", { ...which, actor: "console", reason: reason.value.trim() });
+      await call("JobService/StopJob", { ...which, actor: actor.value(), reason: reason.value.trim() });
       dialog.close();
       announce("Stop: done");
     } catch (error) {
@@ -185,6 +188,7 @@ export function confirmStop(job) {
     h("h3", {}, "What happens"),
     h("ul", { class: "effects" }, effects.map((text) => h("li", {}, text))),
     h("label", { class: "field" }, "Reason ", h("span", { class: "dim" }, "visible to others"), reason),
+    actor.element,
     line.element,
     refusal,
     h("div", { class: "buttons" }, cancel, submitButton),

@@ -1,9 +1,9 @@
-// Defines the operator actions on workers: when each applies, its options, the description of its effects, the
-// equivalent command and the API call. The first value of each option is the least disruptive.
+// Defines the operator actions on workers: their options, the description of their effects, the equivalent command and
+// the API calls. The first value of each option is the least disruptive. The cluster decides what an action changes.
 //
 // A request that stops a job names the job's lease, so it cannot stop a later job on the same worker. For a worker that
 // had no lease when the user confirmed, the request never asks to stop a job immediately.
-import { ApiError, call } from "./api.js";
+import { ApiError, call, list } from "./api.js";
 import { age, formatDeadline, formatDuration, plural, poolId, seconds, shortName } from "./format.js";
 import { countByState, parseCounts, workerState } from "./states.js";
 import { state } from "./store.js";
@@ -12,6 +12,8 @@ import { state } from "./store.js";
  * @typedef {import("./types.d.ts").Worker} Worker
  * @typedef {import("./types.d.ts").ActionOptions} ActionOptions
  * @typedef {import("./types.d.ts").PoolContext} PoolContext
+ * @typedef {import("./types.d.ts").HostSelection} HostSelection
+ * @typedef {import("./types.d.ts").Outcome} Outcome
  * @typedef {"cordon" | "uncordon" | "drain" | "maintenance" | "resume" | "release" | "retire" | "confirm-stopped"} Verb
  *
  * @typedef {object} Field an option in an action's dialog
@@ -24,21 +26,22 @@ import { state } from "./store.js";
  * @property {string} label
  * @property {string} [title] replaces `label` before the worker's name in the dialog's heading
  * @property {string} says the button's tooltip
- * @property {(worker: Worker) => boolean} can whether the action applies to a worker
- * @property {string} not the explanation to show if the action does not apply
+ * @property {{can: (worker: Worker) => boolean, not: string}} [only] limits an action that neither gives nor ends an
+ *   order to the workers that the command line would choose. `not` explains why the action does not apply.
+ * @property {boolean} [isUndo] whether the action ends orders
  * @property {Field[]} [fields]
- * @property {(worker: Worker, chosen: ActionOptions, context: PoolContext) => string[]} effects
- *   describes the effects on one worker
- * @property {(jobs: number, chosen: ActionOptions, context: PoolContext) => string[]} many
- *   describes the effects on several workers, of which `jobs` are leased
- * @property {(worker: Worker, chosen: ActionOptions) => string[]} [flags] the flags of the equivalent command
+ * @property {(worker: Worker, chosen: ActionOptions, context: PoolContext) => string[]} [effects]
+ *   describes the effects on one named worker
+ * @property {(jobs: number, chosen: ActionOptions, context: PoolContext, host?: HostSelection) => string[]} many
+ *   describes the effects on any number of workers, of which `jobs` are leased
+ * @property {(worker: Worker, chosen: ActionOptions) => string[]} [flags] the equivalent command's flags, except --epoch
  * @property {(chosen: ActionOptions) => boolean} [harsh] whether to style the submit button as destructive
  * @property {string} method the method of `WorkerService` to call
- * @property {(worker: Worker, chosen: ActionOptions) => object} [request] additional request fields
+ * @property {(worker: Worker, chosen: ActionOptions) => Record<string, unknown>} [request] additional request fields
  */
 
-/** The actor to record for actions. The replica prefixes it with the account of the signed-in user. */
-const ACTOR = "console";
+/** The maximum number of requests in flight when an action applies to several workers. */
+const MAX_CONCURRENT_ACTIONS = 4;
 /** The maximum number of attempts for a request, and the time after which the cluster no longer executes it. */
 const [ATTEMPTS, RETRY_WINDOW_MS] = [4, 60_000];
 
@@ -63,15 +66,10 @@ const describeJob = ({ lease }) => `${lease?.jobId}, which has run for ${formatD
 const isLeased = (worker) => Boolean(worker.lease);
 /** Returns true if the worker is in Maintenance and will be retried automatically. @param {Worker} worker */
 const hasRetryScheduled = (worker) => workerState(worker) === "MAINTENANCE" && Boolean(worker.maintenance?.retryAtMs);
-/** Returns true unless the worker is retired, or in Maintenance with no retry scheduled. @param {Worker} worker */
-const isInService = (worker) => !["MAINTENANCE", "RETIRED"].includes(workerState(worker)) || hasRetryScheduled(worker);
-/**
- * Returns true if an operator has scheduled a state change for after the worker's job or cleaning. A plain cordon and a
- * drain with a deadline do not count.
- * @param {Worker} worker
- */
-const hasPendingMove = (worker) =>
-  ["BUSY", "CLEANING"].includes(workerState(worker)) && Boolean(worker.cordon?.then) && !worker.cordon?.drainDeadlineMs;
+/** Returns true if the worker is retired only until its agent registers it again. @param {Worker} worker */
+const mayReturn = (worker) => ["LOST", "DEPARTED"].includes(worker.retiredReason ?? "");
+/** @param {Worker} worker */
+export const isRetiredForGood = (worker) => workerState(worker) === "RETIRED" && !mayReturn(worker);
 
 /**
  * Returns the capacity of the workers' pool, not counting these workers. If they are in several pools, uses the one
@@ -108,7 +106,7 @@ const describeStopAll = (jobs) =>
 /** Returns the request field that restricts an action to the worker's current lease. @param {Worker} worker */
 const leaseCondition = (worker) => ({ epoch: worker.lease?.epoch });
 /** @param {Worker} worker @param {boolean} now */
-const nowFlags = (worker, now) => now && isLeased(worker) ? ["--now", `--epoch ${worker.lease?.epoch}`] : [];
+const nowFlags = (worker, now) => now && isLeased(worker) ? ["--now"] : [];
 /** @param {Worker} worker @param {boolean} now */
 const nowFields = (worker, now) => now && isLeased(worker) ? { now, ...leaseCondition(worker) } : {};
 
@@ -133,6 +131,14 @@ const AFTER_IDLE_DRAIN = {
  */
 const drainDeadline = (worker, { deadline }) => (deadline === "now" && !isLeased(worker) ? "10m" : deadline ?? "2h");
 
+/** @param {string} orders the kinds of order that the undo ends @param {ActionOptions} chosen */
+const describeUndo = (orders, { owner }) => [
+  `This ends only the ${orders} that ${
+    owner ? `${owner} has` : "you have"
+  } given. Everybody else's orders stay in force.`,
+  "After its last order has ended, a worker is cleaned and checked once before it becomes available.",
+];
+
 const HANDOVER_WARNING = "Warning: Remuda cannot verify this. A holder that is still active will have its resource " +
   "reset, and will then share it with the next job.";
 
@@ -141,8 +147,6 @@ export const ACTIONS = {
   cordon: {
     label: "Cordon",
     says: "No new leases",
-    can: (worker) => workerState(worker) !== "RETIRED" && (!worker.cordon || hasPendingMove(worker)),
-    not: "It is cordoned or retired already.",
     effects: (worker, _, context) => [
       isLeased(worker) ? `${describeJob(worker)} keeps running.` : "Nobody holds it, so nothing is interrupted.",
       "It gets no further job until you uncordon it.",
@@ -157,23 +161,14 @@ export const ACTIONS = {
   },
   uncordon: {
     label: "Uncordon",
-    says: "Offer it again",
-    can: (worker) =>
-      workerState(worker) !== "RETIRED" && Boolean(worker.cordon) && !(hasPendingMove(worker) && isLeased(worker)),
-    not: "It is not cordoned.",
-    effects: (worker) => [
-      worker.cordon?.drainDeadlineMs
-        ? "The drain is canceled and its job keeps running."
-        : "It is available again once its last health check is reevaluated.",
-    ],
-    many: () => ["All are available again once their last health checks are reevaluated."],
+    says: "End a cordon or drain",
+    isUndo: true,
+    many: (_, chosen) => describeUndo("cordons and drains", chosen),
     method: "UncordonWorker",
   },
   drain: {
     label: "Drain",
     says: "Cordon, and stop the job at a deadline",
-    can: isInService,
-    not: "It is out of use already.",
     fields: [
       {
         name: "deadline",
@@ -232,8 +227,6 @@ export const ACTIONS = {
     label: "Maintenance",
     title: "Maintenance for",
     says: "Take it out of use",
-    can: isInService,
-    not: "It is out of use already.",
     fields: [{
       name: "how",
       label: "When",
@@ -242,7 +235,7 @@ export const ACTIONS = {
     }],
     effects: (worker, { how }, context) => {
       const cleaned = how === "hold" ? "Its cleaning ends now." : "It goes to Maintenance once it is cleaned.";
-      const there = hasRetryScheduled(worker) ? "Automatic retries stop." : "It goes to Maintenance at once.";
+      const there = hasRetryScheduled(worker) ? "Automatic retries stop." : "It is out of use at once.";
       const when = workerState(worker) === "CLEANING" ? cleaned : there;
       const end = how === "after"
         ? `${describeJob(worker)} keeps running; the worker goes to Maintenance after its return.`
@@ -279,29 +272,19 @@ export const ACTIONS = {
   resume: {
     label: "Resume",
     says: "End Maintenance",
-    can: (worker) => workerState(worker) === "MAINTENANCE" || hasPendingMove(worker),
-    not: "It is not in Maintenance.",
-    effects: (worker) => {
-      if (hasPendingMove(worker)) return ["The pending action is canceled.", "The job keeps running."];
-      const well = worker.cordon ? "it stays cordoned" : "it becomes available";
-      const { falls = [], declared, fenced } = worker;
-      return [
-        "It is cleaned and checked like after a job, which takes some seconds.",
-        `If the checks pass, ${well}. Otherwise it returns to Maintenance.`,
-        falls.length || declared || fenced ? "Its earlier failures are forgotten." : "",
-      ];
-    },
-    many: () => [
-      "Each is cleaned and checked like after a job.",
-      "Workers that pass become available. The others return to Maintenance.",
+    isUndo: true,
+    many: (_jobs, chosen, _context, host) => [
+      ...describeUndo("Maintenance orders, holds and pending retirements", chosen),
+      host
+        ? "Failed checks are retried. A worker that its job has reported broken stays out until you resume it by name."
+        : "Failed checks are retried, free workers are checked again, and jobs' reports of damage are cleared.",
     ],
     method: "ResumeWorker",
   },
   release: {
     label: "Release",
     says: "Let another host take its name",
-    can: (worker) => workerState(worker) === "LOST" || ["LOST", "DEPARTED"].includes(worker.retiredReason ?? ""),
-    not: "Its agent is connected.",
+    only: { can: (worker) => workerState(worker) === "LOST" || mayReturn(worker), not: "Its agent is connected." },
     effects: (worker) => [
       `Another agent may register as ${shortName(worker.name)}.`,
       `If ${worker.agent} comes back after that, it is rejected.`,
@@ -312,8 +295,6 @@ export const ACTIONS = {
   retire: {
     label: "Retire",
     says: "Never use it again",
-    can: (worker) => workerState(worker) !== "RETIRED",
-    not: "It is retired.",
     fields: [{ name: "how", label: "When", values: [["after", "After its job"], ["now", "Now"]], asked: isLeased }],
     effects: (worker, { how }, context) => {
       const end = how === "after"
@@ -344,8 +325,7 @@ export const ACTIONS = {
     label: "Confirm stopped",
     title: "Confirm that nobody uses",
     says: "Stop waiting for its former holder",
-    can: (worker) => Boolean(worker.handover),
-    not: "It is not waiting for a former holder.",
+    only: { can: (worker) => Boolean(worker.handover), not: "It is not waiting for a former holder." },
     effects: ({ handover }) => [
       `You confirm that ${handover?.jobId || "every former holder"} has stopped using it.`,
       `Its cleaning no longer waits until ${formatDeadline(handover?.deadline)}.`,
@@ -360,39 +340,35 @@ export const ACTIONS = {
 };
 
 /**
- * Returns the `remuda` command that is equivalent to an action.
- * @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen
+ * Returns the workers to which an action is sent. Orders and undos for a host go to all of its workers.
+ * @param {Verb} verb @param {Worker[]} workers @param {HostSelection} [host]
  */
-function command(verb, worker, chosen) {
-  const flags = ACTIONS[verb].flags?.(worker, chosen) ?? [];
-  const reason = chosen.reason ? [`--reason ${quote(chosen.reason)}`] : [];
-  return ["remuda worker", verb, quote(shortName(worker.name)), ...flags, ...reason].join(" ");
-}
+export const recipients = (verb, workers, host) =>
+  workers.filter(ACTIONS[verb].only?.can ?? ((worker) => host || !isRetiredForGood(worker)));
 
 /**
- * Returns the `remuda` commands that are equivalent to an action on several workers, one on each line.
- * @param {Verb} verb @param {Worker[]} workers @param {ActionOptions} chosen @param {string | undefined} host
+ * Formats a flag with its value, or returns nothing if there is no value.
+ * @param {string} name @param {unknown} value
+ */
+const flag = (name, value) => value ? [`--${name}${`${value}`.startsWith("-") ? "=" : " "}${quote(`${value}`)}`] : [];
+
+/**
+ * Returns the equivalent `remuda` command for a host, or else one line for each worker.
+ * @param {Verb} verb @param {Worker[]} workers @param {ActionOptions} chosen @param {HostSelection} [host]
  */
 export function commands(verb, workers, chosen, host) {
-  if (!host || (verb !== "resume" && verb !== "uncordon")) {
-    return workers.map((worker) => command(verb, worker, chosen)).join("\n");
-  }
-  const reason = chosen.reason ? ` --reason ${quote(chosen.reason)}` : "";
-  const pools = new Set(workers.map(({ name }) => poolId(name)));
-  return [...pools].map((pool) => `remuda worker ${verb} --host ${quote(host)} --pool ${pool}${reason}`).join("\n");
-}
+  const { flags, request } = ACTIONS[verb];
+  const audit = [...flag("reason", chosen.reason), ...flag("actor", chosen.actor)];
+  const command = (/** @type {string[]} */ target, /** @type {Worker | undefined} */ worker) =>
+    ["remuda worker", verb, ...target, ...(worker && flags?.(worker, chosen) || []), ...audit].join(" ");
 
-/**
- * Returns the workers on which an action would take back an order that was given for their whole host. If there are
- * any, the action leaves the other workers alone, as `--host` does on the command line.
- * @param {Verb} verb @param {Worker[]} all @param {string | undefined} host
- */
-export function workersWithHostOrder(verb, all, host) {
-  if (!host || (verb !== "resume" && verb !== "uncordon")) return [];
-  const isUndone = (/** @type {import("./types.d.ts").Obligation} */ { kind, source, endsWithUncordon }) =>
-    source?.selection === `host=${host}` &&
-    (verb === "uncordon" ? endsWithUncordon : ["KIND_MAINTENANCE", "KIND_HOLD", "KIND_RETIREMENT"].includes(kind));
-  return all.filter((worker) => ACTIONS[verb].can(worker) && worker.obligations?.some(isUndone));
+  // The command line cannot name the leases of a whole host, so only the requests do.
+  if (host) {
+    return command([...flag("host", host.name), ...flag("pool", host.pool)], workers.find(isLeased) ?? workers[0]);
+  }
+  return workers.map((worker) =>
+    command([quote(shortName(worker.name)), ...flag("epoch", request?.(worker, chosen).epoch)], worker)
+  ).join("\n");
 }
 
 const pause = (/** @type {number} */ ms) => new Promise((done) => setTimeout(done, ms));
@@ -400,31 +376,73 @@ const pause = (/** @type {number} */ ms) => new Promise((done) => setTimeout(don
 /**
  * Sends an action for one worker. Retries if there is no response or the cluster is unavailable. All attempts have the
  * same request ID, so the action takes effect at most once.
- * @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen
- * @param {string} [host] the `host` label, if the action is for all displayed workers of that host
- * @returns {Promise<ApiError | null>} the error, or null on success
+ * @param {Verb} verb @param {Worker} worker @param {ActionOptions} chosen @param {HostSelection} [host]
+ * @returns {Promise<Outcome>}
  */
-export async function sendAction(verb, worker, chosen, host) {
-  const { method, request } = ACTIONS[verb];
+async function sendToWorker(verb, worker, chosen, host) {
+  const { method, request, only } = ACTIONS[verb];
   const id = [...crypto.getRandomValues(new Uint32Array(4))].map((n) => n.toString(16).padStart(8, "0")).join("");
   const notAfterMs = String(Number(state.header.logTimeMs ?? 0) + RETRY_WINDOW_MS);
-  const source = host ? { kind: "KIND_SELECTION", selection: `host=${host}` } : { kind: "KIND_WORKER" };
+  const source = host
+    ? { kind: "KIND_SELECTION", selection: `host=${host.name}`, pool: host.pool }
+    : { kind: "KIND_WORKER" };
   const fields = {
     name: worker.name,
-    actor: ACTOR,
+    actor: chosen.actor,
     reason: chosen.reason,
-    ...(["release", "confirm-stopped"].includes(verb) ? {} : { source }),
+    ...(only ? {} : { source }),
     ...request?.(worker, chosen),
   };
+
+  const subject = shortName(worker.name);
   for (let attempt = 1;; attempt++) {
     try {
-      await call(`WorkerService/${method}`, { ...fields, request: { requestId: id, notAfterMs, attempt } });
-      return null;
+      const options = { requestId: id, notAfterMs, attempt };
+      return { subject, response: await call(`WorkerService/${method}`, { ...fields, request: options }) };
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       const isRetryable = error.code === "" || error.code === "unavailable";
-      if (!isRetryable || attempt === ATTEMPTS) return error;
+      const isSkipped = host && error.reason === "WRONG_STATE" && workerState(worker) === "RETIRED";
+      if (!isRetryable || attempt === ATTEMPTS) return { subject, error, isSkipped };
       await pause(300 * attempt);
     }
   }
+}
+
+/**
+ * Sends an action for the workers that the user saw, or for all workers of a host, a few at a time.
+ * @param {Verb} verb @param {Worker[]} seen @param {ActionOptions} chosen @param {HostSelection} [host]
+ */
+export async function sendAction(verb, seen, chosen, host) {
+  /** @type {Outcome[]} */
+  const outcomes = [];
+  const send = async (/** @type {Worker[]} */ workers) => {
+    const remaining = recipients(verb, workers, host).values();
+    const next = async () => {
+      for (const worker of remaining) outcomes.push(await sendToWorker(verb, worker, chosen, host));
+    };
+    await Promise.all(Array.from({ length: MAX_CONCURRENT_ACTIONS }, next));
+  };
+  if (!host) return await send(seen).then(() => outcomes);
+
+  // The list has no leases and no waits, so a request can name only those that the user saw.
+  const parent = `pools/${host.pool ?? "-"}`;
+  const request = { parent, selector: `host=${host.name}`, readMask: "name,state,retiredReason", read: {} };
+  const seenByName = new Map(seen.map((worker) => [worker.name, worker]));
+  const sendToTheRest = async () => {
+    /** @type {Worker[]} */
+    const listed = await list("WorkerService/ListWorkers", request, "workers");
+    const done = new Set(outcomes.map(({ subject }) => subject));
+    const rest = listed.filter(({ name }) => !done.has(shortName(name)));
+    await send(rest.map((worker) => ({ ...seenByName.get(worker.name), ...worker })));
+  };
+  try {
+    await sendToTheRest();
+    // Workers may have joined the host while those requests were in flight.
+    await sendToTheRest();
+  } catch (error) {
+    if (!(error instanceof ApiError)) throw error;
+    outcomes.push({ subject: `Cannot list the workers of ${host.name}`, error });
+  }
+  return outcomes;
 }

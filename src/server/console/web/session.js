@@ -1,8 +1,46 @@
 // Signs in and out with an access token. The token is stored in an HttpOnly cookie, which scripts cannot read.
+// Without an account, users give a name for their actions instead.
 import { ApiError, setSession } from "./api.js";
 import { h } from "./dom.js";
 import { isLoopback } from "./format.js";
 import { notifyAccountChanged } from "./live.js";
+import { state } from "./store.js";
+
+const NAME_STORAGE_KEY = "remuda-actor";
+let savedName = "";
+
+/**
+ * Returns the `actor` for this user's requests, or an empty string if they have yet to give a name. The replica adds
+ * the account of a signed-in user.
+ */
+export function ownActor() {
+  if (state.account) return "console";
+  try {
+    return localStorage.getItem(NAME_STORAGE_KEY) ?? savedName;
+  } catch {
+    return savedName;
+  }
+}
+
+/** Creates a dialog's field for the user's name, which a signed-in user does not get. @param {() => void} [oninput] */
+export function actorField(oninput) {
+  const rules = { required: true, pattern: ".*\\S.*", maxlength: "64" };
+  const input = h("input", { type: "text", name: "actor", value: ownActor(), autocomplete: "off", oninput, ...rules });
+  const hint = h("span", { class: "dim" }, "visible to others, remembered in this browser");
+  return {
+    element: state.account ? null : h("label", { class: "field" }, "Your name ", hint, input),
+    value: () => input.value.trim(),
+    remember() {
+      if (state.account) return;
+      savedName = input.value.trim();
+      try {
+        localStorage.setItem(NAME_STORAGE_KEY, savedName);
+      } catch {
+        // If storage is unavailable, the name lasts until the page is closed.
+      }
+    },
+  };
+}
 
 /** Returns true if a call failed because the user is not signed in. @param {unknown} error */
 export const isUnauthenticated = (error) => error instanceof ApiError && error.code === "unauthenticated";

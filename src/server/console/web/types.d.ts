@@ -28,7 +28,6 @@ export interface Obligation {
   reason?: string;
   deadlineMs?: string;
   remaining?: string;
-  endsWithUncordon?: boolean;
 }
 
 export interface Lease {
@@ -390,7 +389,19 @@ export interface PoolContext {
 }
 
 /** The options that the user has chosen in an action's dialog. */
-export type ActionOptions = { reason: string; [field: string]: string };
+export type ActionOptions = { reason: string; actor: string; [field: string]: string };
+
+/** The workers with one `host` label, in one pool or in all. */
+export type HostSelection = { name: string; pool?: string };
+
+/** The result of one request of an action. `subject` is the worker's short name, or says what else has failed. */
+export interface Outcome {
+  subject: string;
+  response?: { worker: Worker; removed?: Obligation[] };
+  error?: import("./api.js").ApiError;
+  /** True if the error only says that one of a host's workers is retired. */
+  isSkipped?: boolean;
+}
 
 /** A value that can be passed as the child of an element. */
 export type Child = Node | string | number | boolean | null | undefined | Child[];

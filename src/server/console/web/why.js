@@ -128,6 +128,32 @@ export const NEXT = { READY: "cordoned", MAINTENANCE: "Maintenance", HELD: "kept
  */
 export const formatActor = ({ actor, reason }) => `${actor || "somebody"}${reason ? ` (${reason})` : ""}`;
 
+/** The name of each kind of obligation. @type {Record<string, string>} */
+const OBLIGATION_NAMES = {
+  KIND_CORDON: "Cordon",
+  KIND_DRAIN: "Drain",
+  KIND_MAINTENANCE: "Maintenance",
+  KIND_HOLD: "Hold",
+  KIND_RETIREMENT: "Retirement",
+  KIND_BROKEN: "Declared broken",
+  KIND_DO_NOT_REUSE: "Declared not reusable",
+  KIND_DEPARTURE: "Given up",
+  KIND_PREEMPTION: "Preemption",
+  KIND_FAILED_CHECK: "Failed check",
+  KIND_QUARANTINE: "Quarantine for failed jobs",
+  KIND_UNCLEANED_JOB: "Not cleaned since its use",
+};
+
+/**
+ * Describes an obligation in two parts: its kind, and who gave it how and why.
+ * @param {import("./types.d.ts").Obligation} obligation
+ */
+export function describeObligation({ kind, source, actor, reason }) {
+  const selection = source?.selection ? ` of ${source.selection}` : "";
+  const by = actor ? ` by ${source?.kind === "KIND_JOB" ? "job " : ""}${actor}` : "";
+  return [OBLIGATION_NAMES[kind] ?? kind, `${selection}${by}${reason ? `: ${reason}` : ""}`];
+}
+
 /**
  * Returns the seconds from the log time `now` until the log time `at`.
  * @param {string | undefined} at @param {string | undefined} now
@@ -212,6 +238,7 @@ function explainState(worker, { logTime, lost, failures = 0 }) {
     case "BUSY":
       return explainBusy(worker, logTime);
     case "CLEANING": {
+      if (run?.cause === "HEALTH_CHECK") return { text: "Being checked, because its agent has found it unhealthy." };
       const text = `Being cleaned and checked (${formatEnum(run?.cause)}), attempt ${run?.attempt ?? 1}.`;
       if (!cordon) return { text: `${text} It becomes available once nothing is left and all checks pass.` };
       return { text: `${text} Then it ${THEN[cordon.then || "READY"]}, as requested by ${formatActor(cordon)}.` };
@@ -219,8 +246,8 @@ function explainState(worker, { logTime, lost, failures = 0 }) {
     case "READY":
       if (!cordon) return { text: "Clean and healthy; it will be available shortly." };
       return {
-        text: `Clean and healthy, but cordoned by ${formatActor(cordon)}.`,
-        todo: "Uncordon it to make it available.",
+        text: `It is idle, and cordoned by ${formatActor(cordon)}.`,
+        todo: "Uncordon it to have it cleaned, checked and offered again.",
         verb: "uncordon",
       };
     case "MAINTENANCE":
@@ -231,7 +258,7 @@ function explainState(worker, { logTime, lost, failures = 0 }) {
           `Its agent ${worker.agent} has been silent for ${
             formatDuration(age(worker.since))
           }. When it is back, the worker is ` +
-          "cleaned and offered again.",
+          "cleaned and offered again, unless an order keeps it out.",
         todo: `Check the host.${
           lost ? ` After ${formatDuration(Number.parseFloat(lost))} the worker is retired.` : ""
         }`,
@@ -286,7 +313,8 @@ export function describeNeed(need) {
       text: `${count === 1 ? "is" : "are"} lost: ${detail || "their host"} ${
         since ? `has been silent for ${ago}` : "is silent"
       }.`,
-      href: hostUrl(pool, subject),
+      // The detail is "host NAME". It names the agent instead if the workers have no `host` label.
+      href: rest[0] && rest[0] !== subject ? hostUrl(rest[0]) : `${href}?state=lost`,
       link: "See the host",
     }),
     WORKERS_REFUSED: () => ({

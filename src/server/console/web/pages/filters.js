@@ -16,17 +16,12 @@ import { countByState, glyph, ORDER, STATES, workerState } from "../states.js";
 const LABEL_SAMPLE_SIZE = 300;
 
 /**
- * Returns a display name for the host of each agent. The address of a disconnected agent is unknown, so its host is
- * named after one of its workers.
- * @param {Worker[]} all @returns {Map<string | undefined, string>}
+ * Returns the `host` label that `text` names as `NAME` or `host=NAME`, or undefined if no worker has that label.
+ * @param {string} text @param {Worker[]} all
  */
-function hostNames(all) {
-  const names = new Map();
-  for (const worker of all) {
-    const host = hostOf(worker);
-    if (host || !names.has(worker.agent)) names.set(worker.agent, host || `host of ${shortName(worker.name)}`);
-  }
-  return names;
+function namedHost(text, all) {
+  const name = text.replace(/^host\s*==?\s*/, "");
+  return name && all.some((worker) => hostOf(worker) === name) ? name : undefined;
 }
 
 /**
@@ -36,9 +31,8 @@ function hostNames(all) {
 function groupings(all, pools) {
   const labels = new Set(all.slice(0, LABEL_SAMPLE_SIZE).flatMap((worker) => Object.keys(worker.labels ?? {})));
   const differ = [...labels].filter((key) => all.some((worker) => worker.labels?.[key] !== all[0]?.labels?.[key]));
-  const names = hostNames(all);
   /** @type {Map<string, Group>} */
-  const groups = new Map([["host", (worker) => names.get(worker.agent) ?? ""]]);
+  const groups = new Map([["host", (worker) => hostOf(worker) || "none"]]);
   if (pools) groups.set("pool", (worker) => poolId(worker.name));
   for (const key of differ) groups.set(key, (worker) => worker.labels?.[key] ?? "none");
   return groups;
@@ -63,8 +57,8 @@ const matchesName = (text) => ({ name, lease }) =>
 /** @param {string} text @param {Worker[]} all @returns {(worker: Worker) => boolean} */
 function textFilter(text, all) {
   if (!text) return () => true;
-  // Links to a host filter by its exact agent ID, which must not also match a job of that name.
-  if (all.some(({ agent }) => agent === text)) return ({ agent }) => agent === text;
+  const host = namedHost(text, all);
+  if (host) return (worker) => hostOf(worker) === host;
   if (isName(text, all)) {
     const matches = matchesName(text);
     return (worker) => matches(worker) || worker.agent?.includes(text) || isOnHost(worker, text.toLowerCase());
@@ -151,11 +145,10 @@ export function filters(id, query, changed) {
       const matches = textFilter(text, all);
       return all.filter((worker) => (!chosen.size || chosen.has(workerState(worker))) && matches(worker));
     },
-    /** Returns the `host` label of the host that the text filter names, unless there is also a filter by state. */
+    /** Returns the host that the text filter names, unless a filter by state may hide some of its workers. */
     host() {
-      const named = all.find(({ agent, labels }) => agent === text || labels?.host === text);
-      const host = named?.labels?.host;
-      return !chosen.size && this.fitting().every(({ labels }) => labels?.host === host) ? host : undefined;
+      const name = namedHost(text, all);
+      return name && !chosen.size ? { name, pool: id === "-" ? undefined : id } : undefined;
     },
     any: () => chosen.size > 0 || text !== "",
     /** Returns the name of the current grouping. `group` returns its function. */
@@ -165,7 +158,9 @@ export function filters(id, query, changed) {
     flags() {
       const flags = id === "-" ? [] : [`--pool ${id}`];
       if (chosen.size) flags.push(`--state ${[...chosen].join(",").toLowerCase()}`);
-      if (text && !isName(text, all)) flags.push(`--selector ${quote(text)}`);
+      const host = namedHost(text, all);
+      if (host) flags.push(`--host ${quote(host)}`);
+      else if (text && !isName(text, all)) flags.push(`--selector ${quote(text)}`);
       // The command's output has no hosts, so grep is equivalent only if all matches are by name or job.
       else if (text && this.fitting().every(matchesName(text))) flags.push(`| grep -F -e ${quote(text)}`);
       return flags;

@@ -7,6 +7,7 @@ import {
   bytes,
   formatDuration,
   formatLabels,
+  hostUrl,
   plural,
   resourceUrl,
   seconds,
@@ -24,6 +25,7 @@ import {
   waiterAsJob,
 } from "../jobs.js";
 import { quote } from "../orders.js";
+import { ownActor } from "../session.js";
 import { MAX_OUTPUT_CHARS, output } from "../output.js";
 import { poll, state } from "../store.js";
 import { explainWait, PREEMPTION_ACTOR } from "../why.js";
@@ -68,9 +70,7 @@ function describeStatus(job) {
 /** @param {Job} job @param {JobDetails} known */
 function facts(job, { visits = [], waited, reason }) {
   const { worker, host, holder, jobLabels, beganAt, endedAt, returnName, waiter } = job;
-  const onHost = host
-    ? [", ", h("a", { href: `#/pools/-?${new URLSearchParams({ labels: `host=${host}` })}` }, `host ${host}`)]
-    : null;
+  const onHost = host ? [", ", h("a", { href: hostUrl(host) }, `host ${host}`)] : null;
   const visited = (/** @type {Visit} */ { actor, enters, beganAt }) =>
     h("p", {}, timestampWithTime(beganAt), ` ${actor} ${enters ? "ran commands" : "read the output"}`);
   // Every access is recorded as a separate visit, so show only the last visit of each kind for each actor.
@@ -118,7 +118,7 @@ function outputReader(container, job) {
   const shown = new Map();
   let [secret, done] = ["", false];
   const fetchOutput = async (/** @type {object} */ what, list = false) => {
-    secret ||= (await call("JobService/VisitJob", { worker, epoch, actor: "console" })).secret;
+    secret ||= (await call("JobService/VisitJob", { worker, epoch, actor: ownActor() || "console" })).secret;
     return call("JobService/GetJobOutput", { output: { lease: { worker, epoch, secret }, ...what }, list });
   };
   const addCommand = (/** @type {JobCommand} */ { command = [], readable, stdoutBytes, stderrBytes }) => {

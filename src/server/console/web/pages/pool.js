@@ -1,6 +1,6 @@
 // The pool page, which shows a pool's metrics, its workers, its queue and its blocked job keys, and offers bulk actions
 // on the filtered workers.
-import { actionButtons } from "../actions.js";
+import { actionButtons, formatHost } from "../actions.js";
 import { announce, h, refill } from "../dom.js";
 import { watchWorkers } from "../fleet.js";
 import {
@@ -29,7 +29,7 @@ import { poolStats } from "./stats.js";
 
 /** @typedef {import("../types.d.ts").Worker} Worker */
 
-/** The maximum number of workers for a bulk action. */
+/** The maximum number of workers for a bulk action by name. */
 const MAX_BULK_WORKERS = 200;
 /** The minimum interval between redraws of changed table rows. */
 const TABLE_REFRESH_MS = 900;
@@ -104,13 +104,13 @@ function title(id) {
 
 /**
  * Renders the action buttons for all displayed workers. An action is highlighted if it is recommended for all of them.
- * @param {Worker[]} shown @param {string | undefined} host the `host` label, if the workers are filtered only by host
+ * @param {Worker[]} shown @param {import("../types.d.ts").HostSelection} [host] set if only a host filters them
  */
 function bulkActions(shown, host) {
   const [recommended, ...others] = new Set(shown.map((worker) => explainWorker(worker, {}).verb));
-  const label = shown.length === 1 ? "For this one:" : `For all ${shown.length}:`;
+  const label = host ? formatHost(host) : shown.length === 1 ? "this one" : `all ${shown.length}`;
   return [
-    h("span", {}, label),
+    h("span", {}, `For ${label}:`),
     actionButtons(shown, () => poolContextFor(shown), others.length ? undefined : recommended, host),
   ];
 }
@@ -158,7 +158,7 @@ function workerViews(id, filter) {
       map.show(shown, filter.group());
       rows.show(shown);
       refill(reading, summary());
-      const few = filter.any() && shown.length > 0 && shown.length <= MAX_BULK_WORKERS;
+      const few = filter.any() && shown.length > 0 && (shown.length <= MAX_BULK_WORKERS || filter.host());
       bulkActionBar.replaceChildren(...(few ? bulkActions(shown, filter.host()) : []));
     },
     /** @param {Worker[]} changed */

@@ -130,15 +130,15 @@ function teamShares(label, all) {
 
 /**
  * Renders the number of a pool's managed hosts, the provider's errors, and the hosts that are starting or leaving.
- * @param {string} id @param {import("../types.d.ts").ManagedHosts} response
+ * @param {import("../types.d.ts").ManagedHosts} response
  */
-function managedHosts(id, { hosts = [], settings, fleet }) {
+function managedHosts({ hosts = [], settings, fleet }) {
   const changing = hosts.filter((host) => host.state !== "STATE_RUNNING");
   const row = (/** @type {(typeof hosts)[number]} */ { name, state, stateAge, agent, reason }) =>
     h(
       "div",
       { class: "held" },
-      h("p", {}, agent ? h("a", { href: hostUrl(id, agent) }, name) : name),
+      h("p", {}, agent ? h("a", { href: hostUrl(name) }, name) : name),
       h(
         "p",
         { class: "dim" },
@@ -228,7 +228,7 @@ export async function queue(id) {
     // Hosts that are already shown are followed until they have left, even if the maximum is now 0.
     if (!state.pools.get(pool)?.spec?.hosts?.max && !hosts.hasChildNodes()) return;
     const response = await call("HostService/ListHosts", { pool, ...STALE });
-    refill(hosts, response.settings?.max || response.hosts?.length ? managedHosts(id, response) : null);
+    refill(hosts, response.settings?.max || response.hosts?.length ? managedHosts(response) : null);
   };
   const readRest = async () => {
     if (!pool) return;

@@ -15,7 +15,7 @@ import {
   timestamp,
 } from "../format.js";
 import { poll, state } from "../store.js";
-import { describeLeftovers } from "./worker.js";
+import { describeLeftovers, describeSuccess, isUntouched } from "./worker.js";
 
 /**
  * @typedef {import("../types.d.ts").Return} Return
@@ -44,6 +44,7 @@ const CAUSE = {
   LEASE_EXPIRED: "its lease expired",
   DRAINED: "its job was stopped at a deadline",
   REVOKED: "an operator stopped its job",
+  HEALTH_CHECK: "its agent found it unhealthy while it was idle",
 };
 /** @type {Record<string, string>} */
 const OUTCOME = { OUTCOME_TIMED_OUT: "timed out", OUTCOME_SKIPPED: "not tried" };
@@ -149,16 +150,20 @@ function log({ steps = [], receiptDigest }, leaders) {
 function summary(ret, pool, id) {
   const took = formatDuration(seconds(ret.took));
   const attempts = Math.max(1, ...(ret.steps ?? []).map(({ attempt }) => attempt ?? 1));
-  const why = `The worker was cleaned because ${CAUSE[ret.cause ?? ""] ?? formatEnum(ret.cause)}. `;
+  const done = ret.cause === "HEALTH_CHECK" ? "checked" : "cleaned";
+  const why = isUntouched(ret)
+    ? "The worker was out of service, so it was not cleaned. "
+    : `The worker was ${done} because ${CAUSE[ret.cause ?? ""] ?? formatEnum(ret.cause)}. `;
   const left = ret.receipt?.steps?.some((step) => Number(step.left ?? 0) > 0);
-  const clean = `Removed: ${describeLeftovers(ret.receipt)}.${left ? "" : " Nothing was left."}`;
+  const removed = `Removed: ${describeLeftovers(ret.receipt)}.${left || isUntouched(ret) ? "" : " Nothing was left."}`;
+  const clean = ret.cause === "HEALTH_CHECK" ? "It passed." : removed;
   const tried = `${plural(attempts, "attempt")} in ${took}`;
   // A clean worker also goes to Maintenance if its host is unhealthy.
   const failed = /^(LEFTOVER|CLEANING)_/.test(ret.reason ?? "") ? "Not clean" : "Maintenance";
   /** @type {Record<string, [string, string]>} */
   const ends = {
-    RESULT_ACCEPTED: [`Clean after ${took}`, clean],
-    RESULT_RETIRED: [`Clean after ${took}, then retired`, clean],
+    RESULT_ACCEPTED: [`${describeSuccess(ret)} after ${took}`, clean],
+    RESULT_RETIRED: [`${describeSuccess(ret)} after ${took}, then retired`, clean],
     RESULT_MAINTENANCE: [`${failed}:  ${formatEnum(ret.reason)}`, `${tried}; then it went to Maintenance.`],
     RESULT_LOST: ["The agent stopped responding", `${tried}; then the worker was lost.`],
   };

@@ -25,11 +25,11 @@ import {
   workerId,
 } from "../format.js";
 import { subscribe } from "../live.js";
-import { ACTIONS, poolContextFor } from "../orders.js";
+import { ACTIONS, poolContextFor, recipients } from "../orders.js";
 import { glyph, ORDER, stateOf, STATES, workerState } from "../states.js";
 import { readOnlyReason, state, throttle } from "../store.js";
 import { jobUrl } from "../jobs.js";
-import { explainWorker } from "../why.js";
+import { describeObligation, explainWorker } from "../why.js";
 
 /**
  * @typedef {import("../types.d.ts").Worker} Worker
@@ -51,11 +51,20 @@ const STATE_AFTER_RETURN = {
   RESULT_LOST: "LOST",
 };
 
+/** Returns true if a run stopped the job's processes and left everything else as it was. @param {Return} ret */
+export const isUntouched = ({ receipt }) =>
+  receipt?.steps?.length === 1 && receipt.steps[0]?.name === "stop" && receipt.steps[0].outcome === "OUTCOME_DONE";
+
+/** Names the result of a run that succeeded. @param {Return} ret */
+export const describeSuccess = (ret) =>
+  ret.cause === "HEALTH_CHECK" ? "Healthy" : isUntouched(ret) ? "Left as it was" : "Clean";
+
 /** Renders the result of a return. @param {Return} ret */
-function result({ result, reason }) {
+function result(ret) {
+  const { result, reason } = ret;
   const to = STATE_AFTER_RETURN[result ?? ""];
   if (!to) return [glyph("CLEANING"), "In progress"];
-  if (to === "AVAILABLE") return [glyph(to), "Clean"];
+  if (to === "AVAILABLE") return [glyph(to), describeSuccess(ret)];
   return [glyph(to), `${STATES[to].word}${reason ? `: ${formatEnum(reason)}` : ""}`];
 }
 
@@ -178,29 +187,13 @@ function recentFailures({ name, falls = [] }) {
   return falls.length ? [h("h2", {}, "Recent failures"), h("ol", { class: "falls" }, items)] : [];
 }
 
-/** The name of each kind of obligation. @type {Record<string, string>} */
-const OBLIGATION_NAMES = {
-  KIND_CORDON: "Cordon",
-  KIND_DRAIN: "Drain",
-  KIND_MAINTENANCE: "Maintenance",
-  KIND_HOLD: "Hold",
-  KIND_RETIREMENT: "Retirement",
-  KIND_BROKEN: "Declared broken",
-  KIND_DO_NOT_REUSE: "Declared not reusable",
-  KIND_DEPARTURE: "Given up",
-  KIND_PREEMPTION: "Preemption",
-  KIND_FAILED_CHECK: "Failed check",
-  KIND_QUARANTINE: "Quarantine for failed jobs",
-  KIND_UNCLEANED_JOB: "Not cleaned since its use",
-};
-
 /** Renders every reason why the worker is not offered. @param {Worker} worker */
 function obligationList({ obligations = [] }) {
-  const items = obligations.map(({ kind, source, actor, reason, remaining }) => {
-    const selection = source?.selection ? ` of ${source.selection}` : "";
-    const by = actor ? ` by ${source?.kind === "KIND_JOB" ? "job " : ""}${actor}` : "";
+  const items = obligations.map((obligation) => {
+    const [name, details] = describeObligation(obligation);
+    const { remaining } = obligation;
     const due = remaining ? h("span", { class: "dim" }, ` (due in ${formatDuration(seconds(remaining))})`) : null;
-    return h("li", {}, h("b", {}, OBLIGATION_NAMES[kind] ?? kind), selection, by, reason ? `: ${reason}` : "", due);
+    return h("li", {}, h("b", {}, name), details, due);
   });
   return items.length ? [h("h2", {}, "Kept out by"), h("ul", { class: "falls" }, items)] : [];
 }
@@ -262,12 +255,7 @@ function summary(worker, returns) {
   const host = hostOf(worker);
   const links = [
     h("a", { href: `#/pools/${poolId(worker.name)}` }, poolId(worker.name)),
-    " / ",
-    h(
-      "a",
-      { href: hostUrl("-", worker.agent ?? ""), title: "All workers of this host" },
-      host ? `host ${host}` : "its host",
-    ),
+    host && [" / ", h("a", { href: hostUrl(host), title: "All workers of this host" }, `host ${host}`)],
   ];
   return [
     h("p", { class: "crumbs" }, links),
@@ -346,7 +334,7 @@ export async function worker(pool, id, query) {
     // A runbook can link to an action with `?order=`. This only opens the dialog, which the user must still confirm.
     shown: () => {
       const verb = /** @type {Verb} */ (query.get("order"));
-      if (Object.hasOwn(ACTIONS, verb ?? "") && ACTIONS[verb].can(current) && !readOnlyReason()) {
+      if (Object.hasOwn(ACTIONS, verb ?? "") && recipients(verb, [current]).length && !readOnlyReason()) {
         ask(verb, [current], () => poolContextFor([current]));
       }
     },
