@@ -117,6 +117,7 @@ impl Entry<'_> {
             plan_is_outdated: self.is_plan_outdated(worker, &criteria.spec.plan),
             siblings_may_be_dirty: receipt.view().shared_residue && cleaning.cause != Cause::SharedResidue,
         };
+        let checks_are_outdated = super::settings_changes::checks_differ(criteria.spec, self.spec(id));
         let verdict = evaluation.verdict.clone();
         let cleaning = cleaning.clone();
         let to = self.record_receipt(id, &cleaning, receipt, evaluation);
@@ -124,6 +125,9 @@ impl Entry<'_> {
             self.recheck_unhealthy_host(id, cleaning.cause, reason);
         }
         self.follow_up_on_cleaning(id, to, follow_up);
+        if checks_are_outdated {
+            self.retry_idle_check(id);
+        }
         Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
     }
 

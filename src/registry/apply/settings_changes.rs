@@ -26,7 +26,7 @@ impl Entry<'_> {
             || before.reuse != after.reuse
             || before.retention != after.retention
             || before.maintenance != after.maintenance;
-        let changes_checks = before.thresholds != after.thresholds || before.plan.probes != after.plan.probes;
+        let changes_checks = checks_differ(before, after);
         if !(is_affected || changes_checks) || !self.has_feature_level(limits::SETTINGS_LEVEL) {
             return;
         }
@@ -54,7 +54,7 @@ impl Entry<'_> {
 
     /// Makes the retry of a worker that has failed a check while it was idle due now. A mistaken threshold takes every
     /// idle worker out of the pool, so its correction must bring them back as quickly.
-    fn retry_idle_check(&mut self, id: &WorkerId) {
+    pub(super) fn retry_idle_check(&mut self, id: &WorkerId) {
         if !self.state.workers.get(id).is_some_and(Worker::only_checks) {
             return;
         }
@@ -68,6 +68,11 @@ impl Entry<'_> {
             }
         });
     }
+}
+
+/// Returns `true` if a worker's health could be judged differently under these two settings.
+pub(super) fn checks_differ(before: &PoolSpec, after: &PoolSpec) -> bool {
+    before.thresholds != after.thresholds || before.plan.probes != after.plan.probes
 }
 
 /// Recomputes a worker's deadlines after its pool's settings have changed from `before` to `after`.

@@ -38,17 +38,25 @@ fn an_idle_worker_returns_without_a_cleaning_however_often_and_long_it_fails() {
 
 #[test]
 fn a_corrected_threshold_is_checked_without_waiting_for_the_retry() {
-    let mut group = Group::with_pool(PoolSpec::default(), 1);
-    suspect(&mut group, "w0");
-    report_check(&mut group, "w0", false);
+    for is_during_check in [false, true] {
+        let mut group = Group::with_pool(PoolSpec::default(), 1);
+        // No deadline is enforced during the grace period that follows the election.
+        group.wait(Millis::mins(1));
+        let mut spec = PoolSpec::default();
+        spec.thresholds.recovery_margin_permille += 1;
 
-    let mut spec = PoolSpec::default();
-    spec.thresholds.recovery_margin_permille += 1;
-    group.update(spec);
-    group.wait(Millis(1));
-    assert_eq!(group.kind("w0"), StateKind::Cleaning);
-    report_check(&mut group, "w0", true);
-    assert_eq!(group.kind("w0"), StateKind::Available);
+        suspect(&mut group, "w0");
+        if is_during_check {
+            group.update(spec.clone());
+        }
+        report_check(&mut group, "w0", false);
+        group.update(spec);
+
+        group.wait(Millis(1));
+        assert_eq!(group.kind("w0"), StateKind::Cleaning, "during the check: {is_during_check}");
+        report_check(&mut group, "w0", true);
+        assert_eq!(group.kind("w0"), StateKind::Available);
+    }
 }
 
 #[test]
