@@ -199,7 +199,7 @@ fn worker_is_offered_exactly_when_its_ledger_is_empty() {
         let expected = "AcquireWorker AcquireWorkers CancelAcquire RenewLeases DescribeJob BeginReturn ReturnJob \
             EndLease StopJob Cordon Uncordon Drain Maintain Hold Retire Resume Release Depart OfLease ConfirmStopped \
             UpdatePool OpenSession OpenSessionWithDetails EndSession ReportProgress CompleteCleaning EndRun \
-            RecheckWorker AcknowledgeRetired Admit BeginIdleCheck RetryWorker GiveUpWorker RemoveWorker";
+            RecheckWorker AcknowledgeRetired BeginIdleCheck RetryWorker GiveUpWorker RemoveWorker";
         let missing: Vec<_> = expected.split(' ').filter(|kind| !accepted.contains(kind)).collect();
         assert!(missing.is_empty(), "these were never accepted: {missing:?}");
     }

@@ -74,7 +74,9 @@ impl Ledger {
             Operation::Retire { .. } => self.orders.push(TargetState::Retired),
             Operation::Hold { .. } => self.held_since = Some(now),
             Operation::Resume => {
-                self.revoke_orders(|_| true);
+                // A resume still takes back the Maintenance of a retired worker, but not the retirement.
+                let is_retired = self.is_retired;
+                self.revoke_orders(|then| !is_retired || then != TargetState::Retired);
                 self.is_declared &= before != StateKind::Maintenance;
             }
             Operation::OfLease { operation, .. } | Operation::WithSource { operation, .. } => {
@@ -116,6 +118,8 @@ impl Ledger {
                     return Err("is retired without a reason".to_owned());
                 }
                 self.is_retired = true;
+                // A finished drain can no longer be cancelled, even if the agent has not learned of the retirement.
+                self.orders.extend(self.drain.take_if(|then| *then == TargetState::Retired));
             }
             _ => {}
         }
