@@ -22,6 +22,7 @@ for setting in 'commands = true' 'commands = false'; do (
   stop_agents agent; start_agent agent; when_workers ready 1
   remuda worker resume --host h --free &> /dev/null; ls work/w
   quiet remuda worker uncordon --host h; quiet remuda acquire --wait 30s; quiet remuda return; show
+  stop_agents agent; kill $DEV; wait
 ) done
 #> notes
 #> 770 77
