@@ -1,9 +1,8 @@
 //! Accepts what an operator changes about a worker's extra directories between two cleaning runs.
 //!
-//! A run that leaves no job running records how it left the directories. Unless the worker has been leased since, the
-//! next run takes every difference for the operator's work, such as a new disk or owner, and adds it to the baseline.
-//! What a job changed before the record is no such difference, so it is still undone, even if the worker was kept for
-//! inspection in between.
+//! Once a run has stopped the job, it records the state of the directories. If the worker has not been leased since,
+//! the next run treats every later change, such as a new disk or owner, as the operator's and adds it to the baseline.
+//! The job's own changes precede the record, so cleaning still undoes them, even after an inspection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

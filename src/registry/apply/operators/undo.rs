@@ -14,7 +14,7 @@ use crate::model::worker::{
 };
 use crate::refusal::Refusal;
 
-/// What an operator action would achieve as an undo.
+/// The effect that an `uncordon` or `resume` would have on a worker, which decides whether it is allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum UndoEffect {
     /// It removes a record, which is allowed in every state.
