@@ -69,7 +69,7 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     let file = args.file.lease_file.as_deref();
     lease_file::prepare_directory(file)?;
     if let Some(file) = file {
-        active_leases::check_file_is_free(&client, file).await?;
+        active_leases::check_file_is_free(&client, file, None).await?;
     }
 
     let root = args.wanted.root.options()?;
@@ -139,7 +139,7 @@ async fn forget_ended_leases(client: &Client) -> Result<(), Failure> {
 async fn store_lease(client: &Client, file: Option<&Path>, key: &LeaseKey) -> Result<PathBuf, Failure> {
     let Some(file) = file else { return lease_file::write(None, key) };
     let _lock = active_leases::lock_directory_of(file).await?;
-    active_leases::check_file_is_free(client, file).await?;
+    active_leases::check_file_is_free(client, file, Some(key)).await?;
     lease_file::write(Some(file), key)
 }
 

@@ -18,13 +18,19 @@ use crate::state::{atomic_file, lease_file};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Fails if `file` holds a lease that may be active.
-pub(crate) async fn check_file_is_free(client: &Client, file: &Path) -> Result<(), Failure> {
+/// Fails if `file` holds a lease that may be active. `granted` is the lease that is about to be stored there, which
+/// shows that the earlier leases of its worker have ended.
+pub(crate) async fn check_file_is_free(
+    client: &Client,
+    file: &Path,
+    granted: Option<&LeaseKey>,
+) -> Result<(), Failure> {
     let is_regular_file = !files::is_stream(file) && file.is_file();
     let Some(key) = is_regular_file.then(|| lease_file::read(file).ok()).flatten() else { return Ok(()) };
 
     let cluster = client.request(GetTimeRequest {}).await?.header.unwrap_or_default().cluster_id;
-    let (lease, remedy) = if is_active(client, &key).await? {
+    let has_successor = granted.is_some_and(|granted| granted.worker == key.worker);
+    let (lease, remedy) = if !has_successor && is_active(client, &key).await? {
         ("the active lease", "return that worker")
     } else if !key.secret.is_for_cluster(&cluster) {
         ("another cluster's lease", "delete the file if that lease has ended")
@@ -70,6 +76,9 @@ pub(crate) async fn is_active(client: &Client, key: &LeaseKey) -> Result<bool, F
         Err(error) => return Err(error.into()),
     };
 
-    let epochs = [worker.lease.map(|lease| lease.epoch), worker.handover.map(|handover| handover.epoch)];
-    Ok(epochs.into_iter().flatten().any(|epoch| lease_file::is_same_or_rounded(key.epoch, epoch)))
+    // An epoch that only looks rounded also matches the worker's next leases, so compare their jobs too.
+    let leases = [worker.lease.map(|it| (it.epoch, it.job_id)), worker.handover.map(|it| (it.epoch, it.job_id))];
+    Ok(leases.into_iter().flatten().any(|(epoch, job)| {
+        epoch == key.epoch || (job == key.job.as_str() && lease_file::is_same_or_rounded(key.epoch, epoch))
+    }))
 }

@@ -28,6 +28,11 @@ lease default/w-1 next; exits 4 EPOCH_NEEDED remuda return w-1 --job twin; state
 #> STATE_BUSY
 quiet remuda stop next; exits 4 LEASE_ENDED remuda return w-1 --job next
 
+## the file of an ended lease can be used again although its epoch looks rounded
+lease default/w-1 round; quiet remuda return w-1 --job round; sed -i "s/$epoch/$((epoch / 100 * 100))/" round.json
+quiet remuda acquire --pool default --job round --wait 1m --lease-file round.json; quiet remuda return --lease-file round.json
+#> [exit 0]
+
 ## an outdated stored lease is ignored
 quiet remuda acquire --pool default --job outdated --wait 1m; quiet remuda stop outdated
 lease default/w-1 current; remuda return w-1 --job current | grep ^job
