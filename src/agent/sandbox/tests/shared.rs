@@ -53,7 +53,9 @@ async fn other_commands_survive_when_the_first_supervisor_is_killed() {
     let record = supervisor::supervisor_record(&lease).unwrap().unwrap();
     process::signal(record.supervisor, Signal::KILL, true).unwrap();
     wait_until("the end of the first, whole", || running(&lease, b"sleep") == 0).await;
-    assert!(matches!(supervisor::execution_state(&lease).unwrap(), ExecutionState::Lost { .. }));
+    // The job's processes can be gone before the last thread of their supervisor.
+    let is_lost = || matches!(supervisor::execution_state(&lease).unwrap(), ExecutionState::Lost { .. });
+    wait_until("the loss of the first", is_lost).await;
     let later = start(&lease, "later", "cat /proc/[0-9]*/comm | grep -cx tail").await;
     assert_eq!(
         (wait_for_exit(&later).await.code, output(&later).as_str()),
