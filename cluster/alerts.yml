@@ -60,14 +60,13 @@ groups:
       # The check BACKUP_LATE exists only while a replica takes backups. Clusters that never scheduled any cause no alert.
       - alert: RemudaBackupsStopped
         expr: |
-          group by (job, namespace) (last_over_time(remuda_health{check="BACKUP_LATE"}[7d]))
-          and group by (job, namespace) (last_over_time(remuda_health[5m]))
-          unless group by (job, namespace) (remuda_health{check="BACKUP_LATE"})
+          max by (job, namespace) (max_over_time(remuda_backups_on_another_disk[7d])) == 1
+          and max by (job, namespace) (remuda_backups_on_another_disk) == 0
         for: 1h
         labels:
           severity: warning
         annotations:
-          summary: No replica takes scheduled backups any more. Set `backup.dir` on a replica, and restart it.
+          summary: No replica writes its backups to another disk any more. Set `backup.dir` on a replica, and restart it.
 
       - alert: RemudaHealthUnknown
         expr: |

@@ -272,18 +272,18 @@ tests:
             exp_annotations:
               summary: The agent cannot reach any replica. Run `journalctl -u remuda-agent` on its host to see why.
 
-  # Backups end in the east, continue under another leader in the west, and were never scheduled in the north.
+  # Backups to another disk end in the east, continue on a new replica in the west, and never existed in the north.
   - interval: 1m
     input_series:
-      - series: 'remuda_health{job="east", instance="r1", check="BACKUP_LATE"}'
-        values: '0+0x5 stale'
-      - series: 'remuda_health{job="east", instance="r1", check="NO_SPARE"}'
+      - series: 'remuda_backups_on_another_disk{job="east", instance="r1"}'
+        values: '1+0x5 stale'
+      - series: 'remuda_backups_on_another_disk{job="east", instance="r2"}'
         values: '0+0x70'
-      - series: 'remuda_health{job="west", instance="r1", check="BACKUP_LATE"}'
-        values: '0+0x5 stale'
-      - series: 'remuda_health{job="west", instance="r2", check="BACKUP_LATE"}'
-        values: '_x7 0+0x63'
-      - series: 'remuda_health{job="north", instance="r1", check="NO_SPARE"}'
+      - series: 'remuda_backups_on_another_disk{job="west", instance="r1"}'
+        values: '1+0x5 stale'
+      - series: 'remuda_backups_on_another_disk{job="west", instance="r2"}'
+        values: '_x7 1+0x63'
+      - series: 'remuda_backups_on_another_disk{job="north", instance="r1"}'
         values: '0+0x70'
     alert_rule_test:
       - {alertname: RemudaBackupsStopped, eval_time: 1h}
@@ -292,7 +292,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: east, severity: warning}
             exp_annotations:
-              summary: No replica takes scheduled backups any more. Set `backup.dir` on a replica, and restart it.
+              summary: No replica writes its backups to another disk any more. Set `backup.dir` on a replica, and restart it.
 
   # Metrics disappear briefly during a leader change, which must not reset the delays of the warnings.
   - interval: 1m

@@ -1,8 +1,8 @@
 # A trial setup with three replicas on one machine, each with its own volume. Build the image from packaging/Containerfile as described
 # in docs/operations/containers.md, and then run:
 #   docker compose --file cluster/compose.yml up --detach
-# Clients and agents connect to ports 7400, 7410 and 7420 on loopback, or on the address in REMUDA_HOST. There is no TLS and there
-# are no accounts, so anyone who can reach these ports can run commands as root on every worker host.
+# Clients and agents connect to ports 7400, 7410 and 7420 on loopback, or on the loopback address in REMUDA_HOST, and need an
+# account. There is no TLS, so this setup does not serve other machines.
 name: remuda
 
 x-replica: &replica
@@ -18,6 +18,8 @@ x-replica: &replica
 
 # These variables override the settings in the image's /etc/remuda/server.toml.
 x-settings: &settings
+  REMUDA_ENDPOINTS: unix:/var/lib/remuda/replica/admin.sock
+  REMUDA_SERVER__ACCESS__REQUIRED: 'true'
   REMUDA_SERVER__CLUSTER: 1=replica-1:7401 2=replica-2:7401 3=replica-3:7401
   REMUDA_SERVER__INSECURE: 'true'
   REMUDA_SERVER__LISTEN__CLIENT: 0.0.0.0:7400

@@ -43,7 +43,7 @@ use crate::worker::execution::{Executions, job_lost};
 use crate::worker::idle;
 use crate::worker::link::Link;
 use crate::worker::session::{HostDescription, Joining, RetirementAcks, SessionManager, SessionStatus};
-use crate::worker::state::Facts;
+use crate::worker::state::{Facts, ObligationsFact};
 use crate::worker::state_folder::{Identity, StateFolder, WorkerRecord};
 use crate::worker::{AgentContext, CleaningSlots, HostCleaner, Workers};
 use crate::worker::{markers, readiness_file};
@@ -108,6 +108,8 @@ pub(crate) struct Agent {
     pub(crate) sessions: SessionManager,
     /// The workers that the agent served before and must now retire, because its settings no longer list them.
     removed: Vec<(String, WorkerRecord)>,
+    /// The full names of the workers that have left the settings, and are served until their last job is cleaned up.
+    leaving_workers: Vec<String>,
     /// A token that is cancelled when the agent is asked to stop. From then on, the agent's readiness check fails.
     leaving: CancellationToken,
     /// A token that is cancelled to make the agent reject new commands. Running commands continue.
@@ -145,9 +147,15 @@ impl Agent {
 
         let records =
             config.workers.iter().map(|worker| Ok((worker.name.clone(), load_worker_record(&state_dir, worker)?)));
-        let records = records.collect::<anyhow::Result<Vec<_>>>()?;
+        let mut records = records.collect::<anyhow::Result<Vec<_>>>()?;
         let labels = worker_configs_by_full_name(config, &records, &host);
-        let removed = finish::removed_workers(&state_dir, &records)?;
+        let mut removed = finish::removed_workers(&state_dir, &records)?;
+        let uncleaned: Vec<_> =
+            removed.extract_if(.., |(name, record)| finish::needs_cleaning(name, record, config, &host)).collect();
+        // The resource of any other leased worker may still be in use, so that worker must be reported as lost.
+        removed.retain(|(_, record)| record.facts.epoch == 0);
+        let leaving_workers = uncleaned.iter().map(|(name, it)| format!("pools/{}/workers/{name}", it.pool)).collect();
+        records.extend(uncleaned);
 
         let active = records.iter().filter(|(_, record)| record.facts.retired.is_none());
         for (name, record) in active.clone() {
@@ -243,9 +251,10 @@ impl Agent {
             joining: Joining::of(config),
             status,
             farewell: RetirementAcks::default(),
+            removed: tokio::sync::Notify::new(),
         };
         let finish_timeout = (config.on_stop == OnStop::Finish).then(|| Duration::from_secs(config.finish_seconds));
-        Ok(Agent { host, workers, sessions, removed, leaving, closing, stop, serving, finish_timeout })
+        Ok(Agent { host, workers, sessions, removed, leaving_workers, leaving, closing, stop, serving, finish_timeout })
     }
 
     /// Runs the agent until `shutdown` is cancelled or `orphaned` signals that its parent process is gone, and then
@@ -264,7 +273,9 @@ impl Agent {
         };
         let track_workers = async {
             tokio::join!(
+                self.end_jobs_when_removed(),
                 self.retire_removed_workers(),
+                self.retire_leaving_workers(),
                 markers::mark_when_passed(&self.workers),
                 markers::mark_when_retired(&self.workers, |reason| reason != finish::DEPARTED_REASON),
             );
@@ -313,6 +324,17 @@ impl Agent {
         }
         self.closing.cancel();
         if drain || orphaned.is_cancelled() {
+            self.end_jobs().await;
+        }
+    }
+
+    /// Ends all jobs whenever the cluster says that it has removed this agent.
+    async fn end_jobs_when_removed(&self) {
+        loop {
+            self.sessions.removed.notified().await;
+            for worker in self.workers.handles() {
+                drop(worker.status().wait_for(|status| status.lease.is_none()).await);
+            }
             self.end_jobs().await;
         }
     }
@@ -474,6 +496,9 @@ fn describe_workers(
                 annotations,
                 epoch: facts.epoch,
                 job: job.into(),
+                obligations: facts.obligations.as_ref().map(ObligationsFact::decode).unwrap_or_default(),
+                obligations_session: facts.obligations.as_ref().map_or(0, |stored| stored.session),
+                leaving: known.is_none(),
                 resource: known.map(|known| known.resource.clone()).unwrap_or_default(),
                 configured_pool: pool.filter(|pool| !handle.name.starts_with(&format!("{pool}/"))).unwrap_or_default(),
             }

@@ -35,7 +35,7 @@ use clap::{ArgMatches, Args, FromArgMatches as _, Parser, Subcommand};
 use remuda_transport::ProxyUrl;
 
 use crate::output::Format;
-pub(crate) use accounts::{AccountCommand, AccountCreateArgs, RoleArg};
+pub(crate) use accounts::{AccountCommand, AccountCreateArgs, AccountRemoveArgs, RoleArg};
 pub(crate) use backups::{BackupCommand, RecoverArgs, ReplicaSettingsArgs, RestoreArgs};
 pub(crate) use bench::{BenchArgs, Benchmark};
 pub(crate) use certificates::{CertCommand, CertReplicaArgs, CertShowArgs};

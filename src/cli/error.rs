@@ -108,7 +108,7 @@ impl Failure {
             Self::NotFound(_) => EXIT_NOT_FOUND,
             Self::JobLost { .. } => EXIT_CONFLICT,
             Self::Unhealthy(_) => EXIT_UNHEALTHY,
-            Self::Replica(_, info) if **info == REPLICA_DUPLICATED => EXIT_REPLICA_DUPLICATED,
+            Self::Replica(_, info) if [REPLICA_DUPLICATED, CLUSTER_REPLACED].contains(info) => EXIT_REPLICA_DUPLICATED,
             Self::Replica(..) => EXIT_OTHER,
             Self::Interrupted => EXIT_INTERRUPTED,
             Self::StdoutClosed => 0,
@@ -226,6 +226,14 @@ pub(crate) const REPLICA_DUPLICATED: ReasonInfo = (
      would vote as the same replica, so this one exits.",
     "Stop the unwanted replica. To turn it into a separate replica, move the directory `replica` out of its `data_dir` \
      and restart it.",
+);
+/// The error code reported when a restore or recovery has replaced this replica's cluster.
+pub(crate) const CLUSTER_REPLACED: ReasonInfo = (
+    "CLUSTER_REPLACED",
+    "A restore or recovery has replaced the replica's cluster. If its replicas ran, they could lease a worker to a \
+     second job.",
+    "To add the machine to the new cluster, move the directory `replica` out of `data_dir`, and start the replica. To \
+     go back to the old cluster instead, stop the new one for good, and delete the file `replica/replaced`.",
 );
 /// The error code reported when the cluster has removed this replica.
 pub(crate) const REPLICA_REMOVED: ReasonInfo = (

@@ -191,6 +191,10 @@ impl Entry<'_> {
             Command::CreateAccount(new) => self.create_account(new, None),
             Command::CreateTeamAccount { account, team } => self.create_account(account, Some(team)),
             Command::RemoveAccount { account } => self.remove_account(account),
+            Command::RevokeAccount { account, stops_jobs, actor } => self.revoke_account(account, *stops_jobs, actor),
+            Command::RestoreObligations { worker, session, obligations } => {
+                self.restore_obligations(worker, *session, obligations)
+            }
             Command::StopJob { job, actor, reason } => self.stop_job(job, actor, reason),
             Command::VisitJob { worker, job, visitor } => self.visit_job(worker, job, visitor),
             Command::DescribeJob { worker, epoch, secret, job, labels } => {

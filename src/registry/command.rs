@@ -23,7 +23,7 @@ use crate::model::job::{LiveJob, Visitor};
 use crate::model::lease::{JobOutcome, Renewal};
 use crate::model::plan::EncodedReceipt;
 use crate::model::pool::PoolSpec;
-use crate::model::worker::RunStage;
+use crate::model::worker::{Obligation, RunStage};
 use crate::scheduling::selector::{Labels, Selector};
 use crate::store::digest::Digest;
 use crate::time::Millis;
@@ -387,6 +387,26 @@ pub enum Command {
         worker: WorkerId,
         /// The worker's fencing token when it was found unhealthy.
         token: Token,
+    },
+    /// Removes an account like [`Self::RemoveAccount`], but leaves none of its jobs behind. Requires
+    /// [`REVOCATIONS_LEVEL`](crate::limits::REVOCATIONS_LEVEL).
+    RevokeAccount {
+        /// The account to remove.
+        account: AccountId,
+        /// Whether to stop the account's jobs. Otherwise the command is refused if it has any.
+        stops_jobs: bool,
+        /// The name of the caller.
+        actor: Arc<str>,
+    },
+    /// Gives a worker back the obligations that its agent remembers from before a restore. Requires
+    /// [`REVOCATIONS_LEVEL`](crate::limits::REVOCATIONS_LEVEL).
+    RestoreObligations {
+        /// The worker that the agent reports on.
+        worker: WorkerId,
+        /// The agent's live session.
+        session: SessionId,
+        /// The obligations. Only orders, declarations and a quarantine take effect.
+        obligations: Vec<Obligation>,
     },
 }
 

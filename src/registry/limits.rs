@@ -48,7 +48,7 @@ pub(crate) const RECEIPT_ENTRIES_MAX: usize = 2 * PLAN_STEPS_MAX;
 /// diagnosis but cannot fill a disk.
 pub const EVIDENCE_BYTES_MAX: usize = 4_096;
 /// The maximum length in bytes of an operator's reason.
-pub(crate) const REASON_BYTES_MAX: usize = 1_024;
+pub const REASON_BYTES_MAX: usize = 1_024;
 /// The longest time that an acquire request may wait, which allows for an overnight queue.
 pub const WAIT_MAX: Millis = Millis::hours(24);
 /// The longest time that an acquire request may wait below [`LONG_WAIT_LEVEL`].
@@ -244,11 +244,15 @@ pub const PROCESS_WAIT_LEVEL: u32 = 9;
 pub const OWN_ORDERS_LEVEL: u32 = 9;
 /// The feature level from which agents check their idle workers, and thresholds apply to a pool's `cleaning.folders`.
 pub const IDLE_HEALTH_LEVEL: u32 = 9;
+/// The feature level at which an account's jobs end with it, and agents tell a restored cluster about their workers.
+pub const REVOCATIONS_LEVEL: u32 = 9;
+/// The reason that is recorded for the jobs that end with their account.
+pub const ACCOUNT_REMOVED_REASON: &str = "its account was removed";
 /// How long the lease of an entered job lasts after each report of its agent, and thus how long that agent may be down.
 pub(crate) const ENTERED_JOB_TTL: Millis = Millis::mins(10);
 /// The number of obligations at which a worker accepts no orders from further selections. They share the worker's row,
 /// which every change of its state rewrites.
-pub(crate) const OBLIGATIONS_PER_WORKER_MAX: usize = if cfg!(test) { 8 } else { 64 };
+pub const OBLIGATIONS_PER_WORKER_MAX: usize = if cfg!(test) { 8 } else { 64 };
 /// The number of removed workers and unclaimed resources whose obligations are kept. Each takes a few hundred bytes.
 pub(crate) const INHERITANCES_MAX: usize = if cfg!(test) { 3 } else { 100_000 };
 /// The maximum number of unread results of detached jobs that are recorded for a host. Every heartbeat lists them, and

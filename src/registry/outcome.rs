@@ -203,6 +203,11 @@ pub enum Outcome {
     },
     /// The unclaimed leases among those of a `ClaimGrants` command are now claimed.
     GrantsClaimed,
+    /// A worker has the obligations again that it had before a restore.
+    ObligationsRestored {
+        /// The worker's ID.
+        worker: WorkerId,
+    },
 }
 
 /// The details of a granted lease, as returned to its holder.
@@ -384,6 +389,7 @@ impl fmt::Display for Outcome {
                 grants.iter().try_for_each(|grant| write!(f, " [{grant}]"))
             }
             Self::AccountMade { account } => write!(f, "account made {account}"),
+            Self::ObligationsRestored { worker } => write!(f, "obligations restored {worker}"),
             Self::AccountRemoved { account } => write!(f, "account removed {account}"),
             Self::JobVisited { worker, epoch } => write!(f, "job visited {worker} epoch={epoch}"),
             Self::JobDescribed { worker, epoch } => write!(f, "job described {worker} epoch={epoch}"),

@@ -463,6 +463,14 @@ pub enum Refusal {
         /// The actors whose orders remain.
         actors: Vec<Arc<str>>,
     },
+    /// The account has running or waiting jobs, and the request does not say what becomes of them.
+    #[error("account {account} was not removed, because it has running or waiting jobs ({jobs})")]
+    AccountHasJobs {
+        /// The account that was to be removed.
+        account: AccountId,
+        /// The number of its leases and waiting requests.
+        jobs: u64,
+    },
 }
 
 impl Refusal {

@@ -18,6 +18,7 @@
 
 mod audit;
 mod caller;
+mod local_user;
 mod quota;
 mod read_turns;
 mod relay_limits;
@@ -25,18 +26,21 @@ mod stored_responses;
 mod table;
 mod unauthenticated;
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use http::HeaderValue;
 use remuda_registry::account::Role;
-use remuda_registry::{AccountId, Request};
+use remuda_registry::{AccountId, Request, State};
 use remuda_wire::reasons;
 use remuda_wire::token::AccessToken;
+use remuda_wire::v1::get_cluster_status_response::Access as AccessMode;
 use tokio::sync::Semaphore;
 use tonic::Code;
 
+use crate::config::ServerConfig;
 use crate::failure::Failure;
 use crate::raft::Node;
 use crate::raft::propose::Proposer;
@@ -72,14 +76,26 @@ mod limits {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// The call arrived on the client port, from this address.
-    Port(SocketAddr),
+    Port(SocketAddr, LocalUser),
     /// The call arrived on the HTTP admin port.
-    Pages,
+    Pages(LocalUser),
     /// The replica's local socket. Its callers are local users who own the replica's data anyway.
     Socket {
         /// The caller's user id.
         uid: u32,
     },
+}
+
+/// The id of the user who made a TCP connection, or `None` if that is not a user of this machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LocalUser(Option<u32>);
+
+impl LocalUser {
+    /// Looks up the user who has connected from `peer` to the address `local`.
+    pub(crate) fn find(peer: SocketAddr, local: io::Result<SocketAddr>) -> Self {
+        let found = local.and_then(|local| local_user::find(peer, local));
+        Self(found.inspect_err(|error| tracing::warn!(%error, "cannot find a caller's user")).ok().flatten())
+    }
 }
 
 /// A denied call.
@@ -92,7 +108,10 @@ pub struct Refused {
 
 /// A replica's access control state, including the per-account quotas.
 pub struct Access {
-    required: bool,
+    node: Node,
+    admits_anybody: bool,
+    /// The local users who need no account unless accounts are required.
+    owners: Vec<u32>,
     unrecognized_callers: Semaphore,
     quotas: Quotas,
     read_turns: ReadTurns,
@@ -103,8 +122,8 @@ pub struct Access {
 impl std::fmt::Display for Origin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Port(address) => address.fmt(f),
-            Self::Pages => f.write_str("the admin port"),
+            Self::Port(address, _) => address.fmt(f),
+            Self::Pages(_) => f.write_str("the admin port"),
             Self::Socket { .. } => f.write_str("the local socket"),
         }
     }
@@ -129,10 +148,12 @@ impl From<Failure> for Refused {
 }
 
 impl Access {
-    /// Creates the access control state. If `required` is true, callers need an account.
-    pub fn new(required: bool) -> Arc<Self> {
+    /// Creates the access control state of a replica with these settings.
+    pub fn new(node: Node, settings: &ServerConfig) -> Arc<Self> {
         Arc::new(Self {
-            required,
+            node,
+            admits_anybody: settings.admits_anybody(),
+            owners: [0, rustix::process::geteuid().as_raw()].into_iter().chain(settings.access.owner_uid).collect(),
             unrecognized_callers: Semaphore::new(limits::MAX_UNKNOWN_TOKEN_CALLERS),
             quotas: Quotas::new(),
             read_turns: ReadTurns::default(),
@@ -141,9 +162,24 @@ impl Access {
         })
     }
 
-    /// Returns `true` if callers need an account.
+    /// Returns `true` if all callers need an account, except on the local socket.
     pub fn is_required(&self) -> bool {
-        self.required
+        self.node.requires_accounts()
+    }
+
+    /// Returns who may call this replica without a token.
+    pub(crate) fn mode(&self) -> AccessMode {
+        match (self.is_required(), self.admits_anybody) {
+            (true, _) => AccessMode::Accounts,
+            (false, true) => AccessMode::Anybody,
+            (false, false) => AccessMode::Owner,
+        }
+    }
+
+    /// Returns `true` if callers from `origin` have full access without an account.
+    pub(crate) fn trusts(&self, origin: Origin) -> bool {
+        let (Origin::Port(_, LocalUser(user)) | Origin::Pages(LocalUser(user))) = origin else { return true };
+        !self.is_required() && (self.admits_anybody || user.is_some_and(|user| self.owners.contains(&user)))
     }
 
     /// Authenticates a caller and checks that its role may call the method. This runs before the request body is read.
@@ -161,8 +197,8 @@ impl Access {
         let rule = table::rule_for_method(method);
         let who = match origin {
             Origin::Socket { uid } => Identity::Trusted(Some(format!("local/{uid}"))),
-            Origin::Port(_) | Origin::Pages => {
-                self.authenticate(node, presented, deadline).await.map_err(Refused::unauthenticated)?
+            Origin::Port(..) | Origin::Pages(_) => {
+                self.authenticate(node, presented, origin, deadline).await.map_err(Refused::unauthenticated)?
             }
         };
 
@@ -180,7 +216,11 @@ impl Access {
             Identity::Trusted(_) | Identity::Anonymous => None,
         };
         let caller = Arc::new(Caller::new(who, rule, share));
-        if !is_holder && let Err(failure) = caller.ask(node, About::None) {
+        if !is_holder && let Err(mut failure) = caller.ask(node, About::None) {
+            if failure.reason == reasons::TOKEN_NEEDED && !self.is_required() {
+                failure.message =
+                    "only root and the user who started this cluster may use it without an access token".into();
+            }
             return Err(Refused { failure, caller: Some(caller) });
         }
         Ok(caller)
@@ -190,9 +230,11 @@ impl Access {
         &self,
         node: &Node,
         presented: Option<HeaderValue>,
+        origin: Origin,
         deadline: Instant,
     ) -> Result<Identity, Failure> {
-        let anonymous = if self.required { Identity::Anonymous } else { Identity::Trusted(None) };
+        let is_trusted = self.trusts(origin);
+        let anonymous = if is_trusted { Identity::Trusted(None) } else { Identity::Anonymous };
         let token = presented.map(|value| AccessToken::from_header(value.as_bytes())).transpose();
         let token = token.map_err(|malformed| Failure::new(reasons::TOKEN_UNKNOWN, malformed.to_string()))?;
         let Some(token) = token.flatten() else { return Ok(anonymous) };
@@ -200,7 +242,7 @@ impl Access {
         let account = token.account().clone();
         let secret = token.hash();
         let is_known = || node.read(|state| state.role_of(&account, &secret, state.log_time()).is_some());
-        if account.agent().is_some() && !self.required {
+        if account.agent().is_some() && is_trusted {
             // Agents always send their keys, but enroll only if accounts are required.
             return Ok(if is_known() { Identity::Trusted(Some(account.to_string())) } else { anonymous });
         }
@@ -209,7 +251,7 @@ impl Access {
             // The account may be newer than this replica's state.
             self.catch_up_with_leader(node, deadline).await?;
             if !is_known() {
-                return Err(unknown_account_error(&account));
+                return Err(node.read(|state| mark_if_removed(unknown_account_error(&account), state, &account)));
             }
         }
         Ok(Identity::Account(Proposer { account, secret }))
@@ -305,4 +347,9 @@ fn unknown_account_error(account: &AccountId) -> Failure {
     }
     let message = format!("there is no account {account} with this access token");
     Failure::new(reasons::TOKEN_UNKNOWN, message).with("account", account)
+}
+
+/// Adds to the refusal of an agent that the cluster has removed it, if it has. The agent then stops its jobs.
+pub(crate) fn mark_if_removed(failure: Failure, state: &State, account: &AccountId) -> Failure {
+    if state.has_removed_agent(account) { failure.with("removed", true) } else { failure }
 }

@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Query, Request, State};
+use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::serve::Listener;
+use axum::serve::{IncomingStream, Listener};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_daemon::escape;
 use remuda_registry::Revision;
@@ -30,7 +31,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use crate::access::{self, Origin, Refused};
+use crate::access::{self, LocalUser, Origin, Refused};
 use crate::health::CheckResult;
 use crate::health::readiness::is_ready;
 use crate::metrics::Metrics;
@@ -70,7 +71,10 @@ pub(crate) async fn serve(listener: TcpListener, acceptor: Acceptor, admin: Arc<
         .layer(middleware::from_fn_with_state(admin.clone(), authorize))
         .with_state(admin)
         .merge(more);
-    if let Err(error) = axum::serve(port, router).with_graceful_shutdown(closing.cancelled_owned()).await {
+    if let Err(error) = axum::serve(port, router.into_make_service_with_connect_info::<Origin>())
+        .with_graceful_shutdown(closing.cancelled_owned())
+        .await
+    {
         tracing::error!(
             %error,
             "the admin port failed: metrics and health checks are unavailable until this replica is restarted"
@@ -80,17 +84,22 @@ pub(crate) async fn serve(listener: TcpListener, acceptor: Acceptor, admin: Arc<
 
 /// Middleware that authorizes access to a page. All pages are open until the replica has started, since there is no
 /// data to protect yet.
-async fn authorize(State(admin): State<Arc<Admin>>, request: Request, next: Next) -> Response {
+async fn authorize(
+    State(admin): State<Arc<Admin>>,
+    ConnectInfo(origin): ConnectInfo<Origin>,
+    request: Request,
+    next: Next,
+) -> Response {
     if let Some(replica) = admin.replica.get() {
         let page = request.uri().path().to_owned();
         let token = request.headers().get(header::AUTHORIZATION).cloned();
         let deadline = Instant::now() + AUTH_TIMEOUT;
-        let caller = replica.access.identify(&replica.node, (&page, token), Origin::Pages, deadline).await;
+        let caller = replica.access.identify(&replica.node, (&page, token), origin, deadline).await;
         let Refused { failure, caller } = match caller {
             Ok(caller) => return access::serving(caller, next.run(request)).await,
             Err(refused) => refused,
         };
-        replica.access.record(caller.as_deref(), &page, Origin::Pages, failure.reason.code);
+        replica.access.record(caller.as_deref(), &page, origin, failure.reason.code);
         let status = match failure.reason.code {
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             Code::PermissionDenied => StatusCode::FORBIDDEN,
@@ -107,7 +116,7 @@ struct AdminListener(BoxStream<'static, io::Result<BoundedConnection>>);
 
 impl Listener for AdminListener {
     type Io = BoundedConnection;
-    // No handler needs the peer address.
+    // The connection carries its addresses.
     type Addr = ();
 
     async fn accept(&mut self) -> (BoundedConnection, ()) {
@@ -124,9 +133,17 @@ impl Listener for AdminListener {
     }
 }
 
+impl Connected<IncomingStream<'_, AdminListener>> for Origin {
+    fn connect_info(stream: IncomingStream<'_, AdminListener>) -> Self {
+        let (peer, local) = stream.io().addresses;
+        Self::Pages(LocalUser::find(peer, Ok(local)))
+    }
+}
+
 async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     if let Some(replica) = admin.replica.get() {
         let health = &replica.health;
+        admin.metrics.set_backup_location(replica.backups.standing().is_on_another_disk);
         admin.metrics.refresh_for_scrape(&replica.node, health.has_current_state(), health.accepts_leases());
     }
     remuda_transport::metrics_response(admin.metrics.text()).into_response()

@@ -66,8 +66,8 @@ remuda_daemon::settings! {
         #[serde(deserialize_with = "members")]
         cluster: BTreeMap<u64, MemberAddress> = MEMBER_LIST_SYNTAX, Unset::Refused;
         /// Whether the replicas in `cluster` create a new cluster when all of them have an empty disk. With `false`,
-        /// they wait for a replica that was restored from a backup. Set it to `false` after the first start if all
-        /// disks could be lost at once.
+        /// they wait for a replica that was restored from a backup. They also wait if one of their machines has run a
+        /// cluster before. Set it to `false` after the first start if whole machines can be replaced, as in containers.
         bootstrap: bool = Form::Flag, Unset::Default("true");
         /// Allows plaintext connections on non-loopback addresses. With `[tls]`, ports accept both plaintext and TLS,
         /// which lets a running cluster migrate to TLS. Without `[tls]`, nothing is encrypted.
@@ -103,9 +103,12 @@ remuda_daemon::settings! {
     /// Access control settings.
     #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
     pub struct AccessSettings in "access." {
-        /// Whether callers need an account. If unset, they do unless `listen.client` is a loopback address or
-        /// `insecure` is true. Use the same value on all replicas, and create the first account before turning it on.
+        /// Whether callers need an account. If unset, they do, with two exceptions: nobody does if `insecure` is true,
+        /// and root and the replica's own user do not if `listen.client` is a loopback address. If one replica requires
+        /// accounts, all do. Create the first account before turning it on.
         required: Option<bool> = Form::Flag, Unset::Allowed;
+        /// The id of a further local user who gets in like the replica's own. `sudo remuda dev` sets it to your user.
+        owner_uid: Option<u32> = Form::Number { min: 0, max: u32::MAX as u64 }, Unset::Allowed;
         /// File with the access token of the one account that may access other clients' jobs while accounts are not
         /// required. `remuda dev` uses it to show job output in the console.
         owner_token_file: Option<PathBuf> = Form::Path, Unset::Allowed;
@@ -181,9 +184,9 @@ remuda_daemon::settings! {
     /// Disk space settings.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct StorageSettings in "storage." {
-        /// Free disk space in bytes below which this replica refuses calls that acquire or register workers, and
-        /// shrinks its log. Leases can still be renewed and workers returned. The replica resumes when the free space
-        /// is about 3% above this value.
+        /// Free disk space in bytes below which this replica shrinks its log. If all replicas are below it, they refuse
+        /// calls that acquire or register workers, but leases can still be renewed and workers returned. A replica has
+        /// room again when its free space is about 3% above this value.
         disk_reserve_bytes: u64 = Form::Number { min: 0, max: 1 << 50 }, Unset::Default("268435456");
     }
 
@@ -191,7 +194,8 @@ remuda_daemon::settings! {
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct BackupSettings in "backup." {
         /// The directory to which this replica writes its scheduled backups. It must already exist. It may be a mount
-        /// point, and several replicas may share it. Unset: scheduled backups are off.
+        /// point, and several replicas may share it. Unset: `backups` in `data_dir`, where the oldest are deleted
+        /// early if disk space runs short.
         dir: Option<PathBuf> = Form::Path, Unset::Allowed;
         /// Minutes between two scheduled backups.
         every_minutes: u64 = Form::Number { min: 1, max: 525_600 }, Unset::Default("60");
@@ -224,8 +228,8 @@ remuda_daemon::settings! {
     /// Settings for the web console.
     #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
     pub struct ConsoleSettings in "console." {
-        /// Whether the console allows changes without signing in. Anyone who can reach `listen.admin` can then make
-        /// changes, unless accounts are required.
+        /// Whether the console allows changes without signing in. This applies only to the callers that need no
+        /// account.
         write: bool = Form::Flag, Unset::Default("false");
         /// Additional host names under which browsers may open the console, such as the name of a proxy. Loopback
         /// addresses and the names that this replica advertises are always accepted.
@@ -307,9 +311,19 @@ impl ServerConfig {
         Ok(config)
     }
 
-    /// Returns `true` if callers need an account.
+    /// Returns `true` if the operator has let everybody in without an account.
+    pub fn admits_anybody(&self) -> bool {
+        self.access.required.map_or(self.insecure, |required| !required)
+    }
+
+    /// Returns `true` if all callers need an account.
     pub fn requires_accounts(&self) -> bool {
         self.access.required.unwrap_or(!self.listen.client.ip().is_loopback() && !self.insecure)
+    }
+
+    /// Returns the directory to which this replica writes its scheduled backups.
+    pub fn backup_dir(&self) -> PathBuf {
+        self.backup.dir.clone().unwrap_or_else(|| self.data_dir.join("backups"))
     }
 
     /// Returns the `host:port` at which clients reach this replica.

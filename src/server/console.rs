@@ -45,13 +45,21 @@ pub(crate) struct Console {
     encrypted: bool,
     /// The host names under which the console may be opened, in lower case and without ports.
     names: Vec<String>,
-    open: OnceLock<Backend>,
+    open: OnceLock<(Arc<Replica>, Routes)>,
 }
 
-/// The parts of the console that exist once the replica serves clients.
+/// A replica that serves clients, as one of the console's callers reaches it.
 struct Backend {
     replica: Arc<Replica>,
-    services: CallMiddleware<RequestSizeQuota<Routes>>,
+    routes: Routes,
+    origin: Origin,
+}
+
+impl Backend {
+    /// Returns the gRPC services, with the same middleware as on the client port.
+    fn services(&self) -> CallMiddleware<RequestSizeQuota<Routes>> {
+        CallMiddleware::for_connection(self.routes.clone(), self.replica.clone(), Party::new(self.origin, None))
+    }
 }
 
 impl Console {
@@ -67,9 +75,13 @@ impl Console {
 
     /// Starts serving API calls through the gRPC services in `routes`.
     pub(crate) fn open(&self, replica: Arc<Replica>, routes: Routes) {
-        let services = CallMiddleware::for_connection(routes, replica.clone(), Party::new(Origin::Pages, None));
         // A replica starts serving only once, so the cell is empty.
-        let _ = self.open.set(Backend { replica, services });
+        let _ = self.open.set((replica, routes));
+    }
+
+    /// Returns the replica for a caller from `origin`, or `None` while it is starting.
+    fn backend(&self, origin: Origin) -> Option<Backend> {
+        self.open.get().cloned().map(|(replica, routes)| Backend { replica, routes, origin })
     }
 }
 

@@ -342,6 +342,7 @@ fn add_request_details(failure: Failure, refusal: Refusal) -> Failure {
         Refusal::NotDue { due_at } => failure.with("due_at_ms", due_at.0),
         Refusal::FeatureLevel { current } | Refusal::LevelTooLow { current, .. } => failure.with("current", current),
         Refusal::AccountExists { account }
+        | Refusal::AccountHasJobs { account, .. }
         | Refusal::AccountNotFound { account }
         | Refusal::JoinSpent { account }
         | Refusal::TokenRevoked { account } => failure.with("account", account),

@@ -26,6 +26,7 @@ mod console;
 mod diagnostics;
 mod failure;
 pub mod health;
+pub mod history;
 mod hub;
 mod lists;
 pub mod metrics;
@@ -166,6 +167,7 @@ async fn run_with_raft_runtime(
         }
     };
 
+    history::record(&config.data_dir, &node.cluster_id());
     let shutdown_timeout = Duration::from_millis(config.shutdown.deadline_ms);
     let replica = parts.replica(&node, config);
     let address = replica.settings.listen.client;
@@ -252,9 +254,7 @@ fn start_serving(
     tokio::spawn(renewals.clone().run());
     tokio::spawn(tasks::coordinator::run(node.clone(), renewals.clone(), closing.clone()));
     tokio::spawn(pages.clone().sweep(closing.clone()));
-    if let Some(backups) = &replica.backups {
-        tokio::spawn(backups.clone().run(closing.clone()));
-    }
+    tokio::spawn(replica.backups.clone().run(closing.clone()));
     tokio::spawn(monitor.clone().run(closing.clone()));
     tokio::spawn(waiting_calls.clone().run(monitor.clone(), acquires.clone(), closing.clone()));
     tokio::spawn(serve::report_health(health.clone(), replica.clone()));
@@ -329,7 +329,7 @@ impl StartupComponents {
         self.liveness.attach(node.clone());
         self.metrics.attach(node);
         let backups = Backups::new(node, &settings);
-        node.introduce_host(health::host::status_probe(&settings, backups.as_ref(), self.metrics.connections()));
+        node.introduce_host(health::host::status_probe(&settings, &backups, self.metrics.connections()));
 
         let replica = Arc::new(Replica {
             node: node.clone(),
@@ -338,7 +338,7 @@ impl StartupComponents {
             renewals: Renewals::new(node.clone(), self.metrics.clone(), self.closing.clone()),
             acquires: self.acquires.clone(),
             waiting_calls: Default::default(),
-            access: Access::new(settings.requires_accounts()),
+            access: Access::new(node.clone(), &settings),
             pages: Pages::new(node.cluster_id(), node.replica_id()),
             metrics: self.metrics.clone(),
             minutes: self.minutes.clone(),
@@ -407,6 +407,8 @@ fn node_settings(config: &ServerConfig, transport: Transport) -> NodeSettings {
     };
     NodeSettings {
         may_found: config.bootstrap,
+        history_files: history::existing_files(&config.data_dir).map(|file| file.display().to_string()).collect(),
+        requires_accounts: config.requires_accounts(),
         peer_advertise: config.peer_endpoint(),
         client_advertise: config.client_endpoint(),
         snapshot_threshold: config.raft.snapshot_entries,

@@ -63,6 +63,7 @@ pub struct Metrics {
     pools: PoolMetrics,
     replication: ReplicationMetrics,
     health: Family<CheckName, Gauge>,
+    backs_up_to_another_disk: Gauge,
     log_lines_lost: Counter,
     connections: ClientConnections,
     limits: LimitMetrics,
@@ -98,8 +99,22 @@ impl Metrics {
         let checks = "Checks of the cluster's health: 0 passed, 1 warning, 2 failed. Only the leader reports them: \
             aggregate by max";
         ours.register("health", checks, health.clone());
+        let backs_up_to_another_disk = Gauge::default();
+        let help = "1 if this replica writes its backups to another file system than its data, otherwise 0: aggregate \
+            by max";
+        ours.register("backups_on_another_disk", help, backs_up_to_another_disk.clone());
         replication.register(registry.sub_registry_with_prefix("remuda_raft"));
-        Self { registry: Mutex::new(registry), calls, pools, replication, health, log_lines_lost, connections, limits }
+        Self {
+            registry: Mutex::new(registry),
+            calls,
+            pools,
+            replication,
+            health,
+            backs_up_to_another_disk,
+            log_lines_lost,
+            connections,
+            limits,
+        }
     }
 
     /// Returns the count of the client port's connections.
@@ -232,6 +247,11 @@ impl Metrics {
         for (check, severity) in checks {
             self.health.get_or_create_owned(&CheckName { check }).set(severity);
         }
+    }
+
+    /// Reports whether this replica's backups are on another file system than its data.
+    pub(crate) fn set_backup_location(&self, is_on_another_disk: bool) {
+        self.backs_up_to_another_disk.set(i64::from(is_on_another_disk));
     }
 
     /// Updates the gauges from the Raft node and the replicated state.

@@ -64,8 +64,8 @@ pub struct Replica {
     pub(crate) callbacks: Arc<Callbacks>,
     /// The limits on this replica's connections to agents.
     pub(crate) relay_limits: RelayLimits,
-    /// The backup scheduler, or `None` if scheduled backups are not configured.
-    pub backups: Option<Arc<Backups>>,
+    /// The scheduled backups.
+    pub backups: Arc<Backups>,
     /// The health monitor for this replica and its cluster.
     pub health: Arc<HealthMonitor>,
     /// The replica's configuration.
@@ -193,13 +193,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Checks that there is enough disk space for a request that makes the state grow.
+    /// Checks that there is enough disk space for a request that makes the state grow. One replica with room is enough,
+    /// because a write reaches every disk whichever replica accepts it.
     ///
     /// # Errors
-    /// Fails with `DISK_LOW` if free space is below the configured reserve.
+    /// Fails with `DISK_LOW` if the free space of every replica that responds is below its reserve.
     pub fn check_disk(&self) -> Result<(), Failure> {
-        if self.node.disk_is_low() {
-            return Err(Failure::new(reasons::DISK_LOW, "this replica has too little free disk space"));
+        if !self.health.accepts_leases() {
+            return Err(Failure::new(reasons::DISK_LOW, "the replicas have too little free disk space"));
         }
         Ok(())
     }

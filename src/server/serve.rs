@@ -35,7 +35,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use tower::util::MapResponse;
 
-use crate::access::{Newcomers, Origin};
+use crate::access::{LocalUser, Newcomers, Origin};
 use crate::health::readiness::is_ready;
 use crate::replica::Replica;
 use crate::service::access::AccessService;
@@ -197,10 +197,10 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
         };
         // A client moves to another replica as soon as its connection is closed. In the listen queue it would time out.
         let Some(counted) = connections.admit(|| newcomers.evict_oldest()).await else { continue };
-        let newcomer = replica.access.is_required().then(|| newcomers.enter());
         // A port for both families reports IPv4 clients with IPv6 addresses.
         let address = std::net::SocketAddr::new(address.ip().to_canonical(), address.port());
-        let party = Party::new(Origin::Port(address), newcomer);
+        let origin = Origin::Port(address, LocalUser::find(address, stream.local_addr()));
+        let party = Party::new(origin, (!replica.access.trusts(origin)).then(|| newcomers.enter()));
         let service = CallMiddleware::for_connection(routes.clone(), replica.clone(), party.clone());
         let service = TowerToHyperService::new(service);
         let tasks = JointTasks::default();

@@ -508,6 +508,9 @@ reasons! {
     ACCOUNT_NOT_FOUND(AccountNotFound) Request NotFound Absent 0
         "There is no account with this name."
         "Check the name with `remuda account list`. If an earlier attempt may have removed it, no action is needed."
+    ACCOUNT_HAS_JOBS(AccountHasJobs) Request FailedPrecondition Absent 0
+        "The account has running or waiting jobs, which must not outlive it by accident."
+        "Pass `--stop` to end them, or `--keep-jobs` if you are only replacing the account's token."
     OWN_ACCOUNT Request FailedPrecondition Absent 0
         "An account cannot remove itself. This ensures that at least one admin remains."
         "Use another admin's access token. On a replica's machine, root needs no token: \

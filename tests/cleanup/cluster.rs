@@ -104,7 +104,9 @@ impl TestCluster {
 
         let directory = Directory::new_in(Path::new(TEST_ROOT), "cluster-")?;
         let ports = Ports::block(FIRST_PORT).context("the replicas' ports are in use")?;
-        let options = ReplicaOptions { tables: "[storage]\ndisk_reserve_bytes = 0\n", ..ReplicaOptions::default() };
+        // Some agents run as an ordinary user.
+        let tables = "[access]\nrequired = false\n[storage]\ndisk_reserve_bytes = 0\n";
+        let options = ReplicaOptions { tables, ..ReplicaOptions::default() };
         let mut set = ReplicaSet::new(&isolation::program(), directory, ports, options)?;
         for replica in &mut set.replicas {
             start(replica, None)?;

@@ -197,7 +197,10 @@ fn every_replica_rejects_a_removed_account_immediately() {
                 Ok::<_, remuda_client::Error>(())
             };
             let removing = async {
-                cluster.client.request(v1::RemoveAccountRequest { name: name.clone() }).await?;
+                cluster
+                    .client
+                    .request(v1::RemoveAccountRequest { name: name.clone(), keep_jobs: true, ..Default::default() })
+                    .await?;
                 for (replica, client) in own.iter().enumerate() {
                     // Only the first call finds the replica still lagging, so vary which kind of call comes first.
                     let first = match round % 3 {
@@ -239,7 +242,7 @@ async fn check_waiting_call_is_revoked(cluster: &Cluster) -> Result<()> {
     });
     until("the call to wait", limits::WAIT, async || Ok((counter(cluster, 0, GET_RETURN_METRIC)? > 0.0).then_some(())))
         .await?;
-    client.request(v1::RemoveAccountRequest { name: "curious".into() }).await?;
+    client.request(v1::RemoveAccountRequest { name: "curious".into(), keep_jobs: true, ..Default::default() }).await?;
     let ended = waiting.await?.map(|answered| answered.answer);
     ensure!(ended.as_ref().is_err_and(|error| error.is("TOKEN_UNKNOWN")), "{ended:?}");
     fake_agent.clean(WORKER).await

@@ -145,7 +145,14 @@ impl Bench {
     pub fn renew(&mut self, since: Millis) {
         let id = ClusterId::from(format!("after-{}", self.revision));
         let wall_ms = self.state.group().wall_ms + since.0;
-        let new = NewCluster { id, replica: ReplicaId(1), revision: Revision(self.revision), term: self.term, wall_ms };
+        let new = NewCluster {
+            id,
+            replaces: Vec::new(),
+            replica: ReplicaId(1),
+            revision: Revision(self.revision),
+            term: self.term,
+            wall_ms,
+        };
         new.renew_at(&mut self.state, new.wall_ms).expect("the clock goes forward");
         self.write_rows();
         assert_eq!(self.state.check(), Ok(()), "a new cluster after revision {}", self.revision);
@@ -326,6 +333,8 @@ fn possible_steps(command: &Command, worker: &Worker) -> Vec<Step> {
         Command::StopJob { job: remuda_registry::job::LiveJob::Running(worker, _), .. } => {
             it(worker, &[Step::EndLease])
         }
+        Command::RevokeAccount { .. } => vec![Step::Silence, Step::EndLease],
+        Command::RestoreObligations { worker, .. } => it(worker, &[Step::Recheck, Step::Replace, Step::Maintain]),
         Command::Bootstrap(..)
         | Command::StopJob { .. }
         | Command::VisitJob { .. }

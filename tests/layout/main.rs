@@ -374,9 +374,10 @@ fn developer_docs_name_existing_files_and_functions() {
 /// The modules of `src/server`, from the lowest layer up. Each may import only those before it, so neither the
 /// background loops that propose commands nor the streams depend on a service. Each module in `tasks/` is a layer of
 /// its own.
-const SERVER_LAYERS: [&str; 27] = [
+const SERVER_LAYERS: [&str; 28] = [
     "util",
     "config",
+    "history",
     "raft_runtime",
     "transport",
     "callbacks",

@@ -246,7 +246,7 @@ def test_removing_an_agent_closes_its_callbacks(cluster):
         lease(cluster, "removed", is_returned=False) as proof,
         alice.relay(proof, keep_open=True) as responses,
     ):
-        cluster.admin("account", "remove", f"agents/{agent_id(cluster, 'removed')}")
+        cluster.admin("account", "remove", f"agents/{agent_id(cluster, 'removed')}", "--stop")
         # An open callback has a keepalive message every two seconds.
         assert sum(not response.data for response in responses) <= 5
     agent.terminate()
@@ -394,7 +394,7 @@ def test_following_output_ends_when_the_account_is_removed(cluster):
     follower = cluster.command("--token-file", token, "logs", "--follow", job)
     assert follower.stdout.readline() == "started\n"
 
-    cluster.admin("account", "remove", "follower")
+    cluster.admin("account", "remove", "follower", "--keep-jobs")
     assert "reason: TOKEN_UNKNOWN" in follower.communicate(timeout=TIMEOUT)[1]
     cluster.admin("stop", job)
 

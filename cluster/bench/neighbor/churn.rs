@@ -69,6 +69,6 @@ async fn come_and_go(replicas: &Replicas, admin: &Client, name: &str) -> Result<
     admin.request(v1::OpenSessionRequest { incarnation: 2, workers, ..session }).await?;
     admin.write(v1::RetireWorkerRequest { name: worker, ..Default::default() }).await?;
     admin.write(v1::DeletePoolRequest { name: pool, ..Default::default() }).await?;
-    admin.request(v1::RemoveAccountRequest { name: name.into() }).await?;
+    admin.request(v1::RemoveAccountRequest { name: name.into(), keep_jobs: true, ..Default::default() }).await?;
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! history.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use remuda_wire::v1;
@@ -37,15 +37,11 @@ impl Cluster {
         Ok((answer.header.map_or(0, |header| header.revision), answer.jobs.into_iter().map(listed).collect()))
     }
 
-    /// Returns, for each worker, how many seconds its last state change is in the future according to the leader's
-    /// timestamp.
-    pub(crate) async fn clocks_ahead(&self) -> Result<Vec<i64>> {
-        let now = SystemTime::now()
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .context("the system clock is before 1970")?
-            .as_secs();
-        let now = i64::try_from(now)?;
-        Ok(self.workers().await?.iter().filter_map(|worker| Some(worker.since?.seconds - now)).collect())
+    /// Returns the number of seconds by which the leader finds a replica's clock to differ from the others.
+    pub(crate) async fn clock_skew(&self) -> Result<i64> {
+        let status = self.client.request(v1::GetClusterStatusRequest {}).await?;
+        let check = status.checks.iter().find(|check| check.name == "CLOCK_ODD").context("no check of the clocks")?;
+        Ok(check.problem.rsplit(' ').find_map(|word| word.parse().ok()).unwrap_or(0))
     }
 
     /// Returns the number of workers that are Lost or whose agent is silent.

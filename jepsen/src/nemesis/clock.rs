@@ -1,7 +1,6 @@
 //! Clock faults, which make the leader's wall clock jump, oscillate or run fast. The monotonic clock is not affected.
 //!
-//! Only informational timestamps may depend on the wall clock. The faults' effect is measured through the timestamps
-//! that the leader puts on workers' state changes, which happen constantly.
+//! One wrong clock must affect nothing. The faults' effect is measured through the cluster's check of the clocks.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +11,8 @@ use super::{Nemesis, skipped};
 
 /// The size of a clock jump in seconds, which exceeds every lease, window and timeout in a run.
 const JUMP_SECS: i64 = 3_600;
-/// The skew in seconds that counts as evidence of a jump. It is less than the jump, because timestamps age before they
-/// are read.
+/// The skew in seconds that counts as evidence of a jump. It is less than the jump, because the clock can change
+/// during a measurement.
 const MIN_VISIBLE_SKEW_SECS: i64 = JUMP_SECS / 2;
 /// The interval between clock changes, long enough for an entry or two to be timestamped.
 const CLOCK_CHANGE_INTERVAL: Duration = Duration::from_millis(50);
@@ -23,7 +22,7 @@ const DRIFT_FACTOR: i64 = 20;
 /// The reason why clock faults are skipped on a machine that does not support them.
 const UNSUPPORTED_REASON: &str = "libfaketime is not installed";
 
-/// The smallest and largest observed offset of workers' timestamps from the true time, in seconds.
+/// The smallest and largest observed offset of the clock from the true time, in seconds.
 #[derive(Default)]
 struct Skew {
     min: i64,
@@ -37,7 +36,7 @@ impl Nemesis<'_> {
         let mut seen = Skew::default();
         clock.jump(JUMP_SECS)?;
         while began.elapsed() < duration {
-            self.sample_skew(&mut seen).await;
+            self.sample_skew(&mut seen, JUMP_SECS).await;
             tokio::time::sleep(CLOCK_CHANGE_INTERVAL).await;
         }
         clock.jump(0)?;
@@ -50,10 +49,11 @@ impl Nemesis<'_> {
         let mut seen = Skew::default();
         let mut jumps = 0;
         while began.elapsed() < duration {
-            clock.jump(if jumps % 2 == 0 { JUMP_SECS } else { -JUMP_SECS })?;
+            let jump = if jumps % 2 == 0 { JUMP_SECS } else { -JUMP_SECS };
+            clock.jump(jump)?;
             jumps += 1;
             tokio::time::sleep(CLOCK_CHANGE_INTERVAL).await;
-            self.sample_skew(&mut seen).await;
+            self.sample_skew(&mut seen, jump).await;
         }
         clock.jump(0)?;
         let effective = seen.max > MIN_VISIBLE_SKEW_SECS && seen.min < -MIN_VISIBLE_SKEW_SECS;
@@ -72,9 +72,7 @@ impl Nemesis<'_> {
             ahead = i64::try_from(began.elapsed().as_millis())? * DRIFT_FACTOR / 1_000;
             clock.jump(ahead)?;
             tokio::time::sleep(CLOCK_CHANGE_INTERVAL).await;
-            // Ignore workers that still have a timestamp from an earlier clock jump.
-            let shown = self.cluster.clocks_ahead().await.unwrap_or_default();
-            seen.push(shown.into_iter().filter(|ahead| *ahead < MIN_VISIBLE_SKEW_SECS).max().unwrap_or(0));
+            seen.push(self.cluster.clock_skew().await.unwrap_or_default());
         }
         clock.jump(0)?;
         let early = seen.get(seen.len() / 3).copied().unwrap_or(0);
@@ -83,11 +81,10 @@ impl Nemesis<'_> {
         Ok(json!({ "target": leader, "effective": late > early && late > ahead / 2, "shown": shown }))
     }
 
-    /// Widens `seen` to include the workers' current timestamps. A failed query is ignored.
-    async fn sample_skew(&self, seen: &mut Skew) {
-        for ahead in self.cluster.clocks_ahead().await.unwrap_or_default() {
-            seen.min = seen.min.min(ahead);
-            seen.max = seen.max.max(ahead);
-        }
+    /// Widens `seen` to the skew that the cluster reports in the direction of `jump`. A failed query is ignored.
+    async fn sample_skew(&self, seen: &mut Skew, jump: i64) {
+        let ahead = self.cluster.clock_skew().await.unwrap_or_default() * jump.signum();
+        seen.min = seen.min.min(ahead);
+        seen.max = seen.max.max(ahead);
     }
 }

@@ -12,7 +12,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use futures_util::future::try_join_all;
 use remuda_client::{CallOptions, Write as _};
 use remuda_tests::guarantees::history::{Answer, Call};
 use remuda_wire::v1;
@@ -90,13 +91,15 @@ impl Nemesis<'_> {
             let revision = backup.revision;
             let acknowledged = backup.acknowledged;
             let succession = Succession { ended, began: 0, parent, revision, acknowledged, workers: Vec::new() };
-            took.push(self.start_successor(1, succession, &last, began).await?);
+            self.start_first_replica(1).await?;
+            took.push(self.complete_successor(1, succession, &last, began).await?);
             self.resend_marker_acquire(request).await;
         }
         Ok(json!({ "effective": true, "tookMs": took, "heldUpTo": backup.revision }))
     }
 
-    /// Destroys all disks but one, and recovers the cluster from the surviving replica.
+    /// Kills all replicas and recovers the cluster from one. The other machines then boot with their old data, before
+    /// their disks are destroyed.
     pub(super) async fn recover(&mut self, leader: u64, duration: Duration) -> Result<Value> {
         tokio::time::sleep(duration).await;
         let survivor = self.follower(leader);
@@ -117,9 +120,6 @@ impl Nemesis<'_> {
         for id in self.founders() {
             self.replica(id).process.kill()?;
         }
-        for id in &others {
-            self.replica(*id).disk.wipe()?;
-        }
 
         let settings = self.cluster.settings_file(survivor).display().to_string();
         let terminal = self.cluster.terminal(survivor);
@@ -129,7 +129,12 @@ impl Nemesis<'_> {
         let parent = self.successions.len();
         let workers = Vec::new();
         let succession = Succession { ended, began: 0, parent, revision, acknowledged: 0, workers };
-        let took = self.start_successor(survivor, succession, &last, began).await?;
+        self.start_first_replica(survivor).await?;
+        self.boot_old_machines(&others).await?;
+        for id in &others {
+            self.replica(*id).disk.wipe()?;
+        }
+        let took = self.complete_successor(survivor, succession, &last, began).await?;
 
         // Remove the saved copy as the manual instructs. Otherwise this replica could not be recovered a second time.
         std::fs::remove_dir_all(self.replica(survivor).data().join("replica.before-recover"))?;
@@ -180,21 +185,51 @@ impl Nemesis<'_> {
         Ok(workers["workers"].as_array().into_iter().flatten().filter_map(inherited).collect())
     }
 
-    /// Starts the new cluster in slot `first`, adds the other replicas and reconnects the clients.
+    /// Starts the new cluster in slot `first`, and waits until it responds.
+    async fn start_first_replica(&mut self, first: u64) -> Result<()> {
+        self.cluster.restored = true;
+        self.cluster.start_replica(first)?;
+        run_with_retries(&self.cluster.terminal(first), &["cluster", "status"]).await.map(drop)
+    }
+
+    /// Runs the replicas in `slots` with the data of the cluster that was replaced, while a client asks them for a
+    /// worker. Together they are a majority of that cluster, so they must stop before they grant a lease.
+    async fn boot_old_machines(&self, slots: &[u64]) -> Result<()> {
+        let boot = async |slot: &u64| {
+            let settings = self.cluster.settings_file(*slot).display().to_string();
+            let ended = self.cluster.terminal(*slot).run(&["server", "--config", &settings]).await;
+            let is_fenced = ended.as_ref().is_err_and(|error| error.to_string().contains("CLUSTER_REPLACED"));
+            ensure!(is_fenced, "replica {slot} of the replaced cluster did not stop: {ended:?}");
+            Ok(())
+        };
+        let acquire = async {
+            let endpoints = self.cluster.endpoints();
+            let old: Vec<_> = (1..).zip(endpoints.split(',')).filter(|(slot, _)| slots.contains(slot)).collect();
+            let old = old.into_iter().map(|(_, endpoint)| endpoint).collect::<Vec<_>>().join(",");
+            let lease_file = scratch_directory().join("second-holder.json").display().to_string();
+            let args = ["acquire", "--endpoints", &old, "--pool", POOL, "--lease-file", &lease_file];
+            while self.cluster.terminal(slots[0]).run(&args).await.is_err() {
+                tokio::time::sleep(IN_FLIGHT_DELAY).await;
+            }
+        };
+
+        tokio::select! {
+            stopped = try_join_all(slots.iter().map(boot)) => stopped.map(drop),
+            () = acquire => bail!("the replaced cluster has granted a lease, so its worker can have a second holder"),
+        }
+    }
+
+    /// Adds the other replicas to the new cluster in slot `first`, and reconnects the clients.
     ///
     /// `last` holds the final state of the previous cluster's workers. Returns the milliseconds from `since` until the
     /// replicas were added.
-    async fn start_successor(
+    async fn complete_successor(
         &mut self,
         first: u64,
         succession: Succession,
         last: &[InheritedWorker],
         since: Instant,
     ) -> Result<u64> {
-        let terminal = self.cluster.terminal(first);
-        self.cluster.restored = true;
-        self.cluster.start_replica(first)?;
-        run_with_retries(&terminal, &["cluster", "status"]).await?;
         let workers = self.workers_at(first).await?;
         self.cluster.inherited = workers.iter().filter_map(|worker| Some(worker.lease.as_ref()?.0)).collect();
 

@@ -72,7 +72,7 @@ const FAULTS: [(&str, &str); 40] = [
     ("kill-changing", "the leader dies while a replica is added"),
     ("roll", "all replicas change to the other release"),
     ("restore", "all disks are destroyed, and a backup is restored"),
-    ("recover", "all disks but one are destroyed"),
+    ("recover", "the cluster is recovered from one disk, and the other machines boot with their old data"),
     ("isolate-follower", "a follower is cut off from the other replicas, not from clients"),
     ("pause-follower", "a follower is suspended, and resumes with stale state"),
     ("lag-follower", "a follower learns of every change late, and keeps serving clients"),

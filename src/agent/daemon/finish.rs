@@ -14,6 +14,9 @@ use remuda_wire::reasons::SESSION_ENDED;
 use remuda_wire::v1;
 
 use super::Agent;
+use crate::config::AgentConfig;
+use crate::host::{Host, WorkerPaths};
+use crate::supervisor::has_prepared_execution;
 use crate::worker::WorkerHandle;
 use crate::worker::markers::UNREAD_RESULTS_TIMEOUT;
 use crate::worker::session::SessionStatus;
@@ -22,6 +25,9 @@ use crate::worker::state_folder::{FolderError, StateFolder, WorkerRecord};
 /// The retirement reason of a worker that was retired at its own agent's request. The agent may register such a worker
 /// again.
 pub(super) const DEPARTED_REASON: &str = "DEPARTED";
+
+/// The explanation for the retirement of a worker that has left the settings.
+const REMOVED_REASON: &str = "removed from its agent's settings";
 
 mod limits {
     use std::time::Duration;
@@ -41,10 +47,7 @@ mod limits {
     pub(super) const UNREACHABLE_CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 }
 
-/// Returns the workers that the agent has served before and that are missing from `configured`.
-///
-/// A worker that was removed during a lease is left out. Nothing cleans up after its job, so it must be reported as
-/// lost.
+/// Returns the workers that the agent has served before and that `configured` lacks, unless they are retired.
 pub(super) fn removed_workers(
     state_dir: &StateFolder,
     configured: &[(String, WorkerRecord)],
@@ -56,8 +59,7 @@ pub(super) fn removed_workers(
         }
         match state_dir.worker(&name) {
             Ok(record) => {
-                let idle = record.filter(|record| record.facts.retired.is_none() && record.facts.epoch == 0);
-                removed.extend(idle.map(|record| (name, record)));
+                removed.extend(record.filter(|record| record.facts.retired.is_none()).map(|record| (name, record)));
             }
             Err(error) => tracing::warn!(%error, "cannot read the record of a worker that is no longer configured"),
         }
@@ -65,7 +67,31 @@ pub(super) fn removed_workers(
     Ok(removed)
 }
 
+/// Returns `true` if a worker that has left the settings may have a job on this host, or the remains of one.
+pub(super) fn needs_cleaning(name: &str, record: &WorkerRecord, config: &AgentConfig, host: &Arc<Host>) -> bool {
+    let has_job = |paths: WorkerPaths| {
+        let epochs = paths.epochs().unwrap_or_default();
+        epochs.into_iter().any(|epoch| has_prepared_execution(&paths.lease(epoch)).unwrap_or(true))
+    };
+    (config.commands && record.facts.epoch != 0)
+        || host.internal_worker_paths(&format!("pools/{}/workers/{name}", record.pool)).is_ok_and(has_job)
+}
+
 impl Agent {
+    /// Retires the workers that have left the settings during a job, once that has ended and they are clean.
+    pub(super) async fn retire_leaving_workers(&self) {
+        let leaving = self.leaving_workers.iter().filter_map(|name| self.workers.handle(name));
+        join_all(leaving.map(|worker| async move {
+            while worker.status().borrow().facts.retired.is_none() {
+                let mut sessions = self.sessions.status.subscribe();
+                self.retire(worker, false, REMOVED_REASON).await;
+                // The attempt also ends if the cluster refuses the agent, and is then repeated in the next session.
+                drop(sessions.changed().await);
+            }
+        }))
+        .await;
+    }
+
     /// Retires all workers. Jobs have `timeout` to finish, after which their leases are ended.
     pub(super) async fn retire_all_workers(&self, timeout: Duration) {
         tokio::select! {
@@ -91,7 +117,9 @@ impl Agent {
 
     async fn retire_with_deadlines(&self, timeout: Duration) {
         let began = Instant::now();
-        let retire_all = |now: bool| join_all(self.workers.handles().map(move |worker| self.retire(worker, now)));
+        let retire_all = |now: bool| {
+            join_all(self.workers.handles().map(move |worker| self.retire(worker, now, "its agent is stopping")))
+        };
 
         if tokio::time::timeout(timeout, retire_all(false)).await.is_err() {
             tracing::warn!(after = ?timeout, "some workers are not retired yet");
@@ -152,7 +180,7 @@ impl Agent {
 
     /// Asks the cluster to retire a worker, and waits until it has. The wait also ends if the worker's cleaning is
     /// delayed for too long to wait for. If `end_lease_now` is set, the worker's current lease is ended immediately.
-    async fn retire(&self, worker: &WorkerHandle, end_lease_now: bool) {
+    async fn retire(&self, worker: &WorkerHandle, end_lease_now: bool, reason: &str) {
         let mut status = worker.status();
         let mut sessions = self.sessions.status.subscribe();
 
@@ -163,7 +191,7 @@ impl Agent {
                 // The name may belong to another agent, whose worker must not be retired.
                 SessionStatus::Open { refused, .. } if refused.contains_key(&worker.name) => return,
                 SessionStatus::Open { session, .. } => {
-                    let asked = self.give_up(&worker.name, session, end_lease_now, "its agent is stopping").await;
+                    let asked = self.give_up(&worker.name, session, end_lease_now, reason).await;
                     if let Some(error) = asked.err().filter(|error| !error.is(SESSION_ENDED.name)) {
                         // The worker is already retired.
                         tracing::info!(worker = worker.name, %error, "cannot retire the worker");
@@ -190,7 +218,7 @@ impl Agent {
             let result = loop {
                 let current = sessions.borrow_and_update().clone();
                 if let SessionStatus::Open { session, .. } = current {
-                    match self.give_up(&worker, session, false, "removed from its agent's settings").await {
+                    match self.give_up(&worker, session, false, REMOVED_REASON).await {
                         Err(error) if error.is(SESSION_ENDED.name) => {}
                         result => break result,
                     }

@@ -118,7 +118,16 @@ impl Rig {
         let joining = self.joining.clone();
         let host = description;
         let farewell = RetirementAcks::default();
-        let sessions = SessionManager { identity, host, workers: served, describe_workers, joining, status, farewell };
+        let sessions = SessionManager {
+            identity,
+            host,
+            workers: served,
+            describe_workers,
+            joining,
+            status,
+            farewell,
+            removed: Default::default(),
+        };
         let until = stop.clone();
         let session_task = tokio::spawn(async move { sessions.keep(&until).await });
         SessionAgent { workers, stop, session_task }

@@ -103,6 +103,8 @@ pub(crate) struct SessionManager {
     pub status: tokio::sync::watch::Sender<SessionStatus>,
     /// The tracker of which retired workers the agent has acknowledged to the cluster in heartbeats.
     pub farewell: RetirementAcks,
+    /// Notified when the cluster says that it has removed this agent.
+    pub removed: tokio::sync::Notify,
 }
 
 /// Returns `true` if the refusal means that the agent has no account, or no longer has one, and must join the cluster.
@@ -189,6 +191,7 @@ impl SessionManager {
         let mut refusal_backoff = link::REFUSED;
         let mut floor = 0;
         let mut joined = false;
+        let mut knows_of_removal = false;
         loop {
             self.wait_until_session_is_needed().await;
             let advertised = self.advertised_endpoint().await;
@@ -220,6 +223,13 @@ impl SessionManager {
                         reason = format!("cannot join the cluster with the token in `join_file`: {error}");
                     }
                 }
+            }
+
+            // An agent that an empty or restored cluster merely does not know keeps its jobs.
+            if refusal.fact("removed").is_some() && !std::mem::replace(&mut knows_of_removal, true) {
+                tracing::warn!("the cluster has removed this agent: stopping all jobs");
+                self.workers.handles().for_each(|worker| worker.send(Input::AgentRemoved));
+                self.removed.notify_one();
             }
 
             let pause = refusal_backoff.pause();

@@ -41,7 +41,7 @@ mod tests;
 
 pub use action::{Action, JobVerdict};
 pub use assignment::{AssignedLease, Assignment, AssignmentKind, CleaningRun, RunPhase};
-pub use facts::{ExecutionsFact, Facts, JobFact};
+pub use facts::{ExecutionsFact, Facts, JobFact, ObligationsFact};
 pub use input::Input;
 
 /// A time in milliseconds on a monotonic clock with an arbitrary origin.
@@ -173,6 +173,14 @@ impl WorkerStateMachine {
                     self.on_assignment(now, session, assignment, &mut actions);
                 }
             }
+            Input::ObligationsListed { session, revision, obligations } => {
+                let obligations = ObligationsFact::new(session, &obligations);
+                if self.is_current_assignment(session, revision) && obligations != self.facts.obligations {
+                    self.facts.obligations = obligations;
+                    actions.push(Action::Persist(self.facts.clone()));
+                }
+            }
+            Input::AgentRemoved => self.desired = DesiredState::Idle,
             Input::TimerFired => {}
             Input::SlotGranted { run } => self.on_cleaning_slot_granted(run, &mut actions),
             Input::RunEnded { run, receipt } => self.on_cleaning_run_ended(now, run, receipt, &mut actions),

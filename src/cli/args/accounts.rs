@@ -43,10 +43,13 @@ pub(crate) enum AccountCommand {
 pub(crate) struct AccountRemoveArgs {
     /// Name of the account. For an agent's account, use `agents/AGENT`
     pub(crate) name: String,
-    /// Also stop the account's jobs, or the jobs on an agent's host. Otherwise jobs that it started with --detach keep
-    /// running
+    /// Also stop the account's running and waiting jobs, or the jobs on an agent's host. An account that has jobs is
+    /// only removed with this flag or --keep-jobs
     #[arg(long)]
     pub(crate) stop: bool,
+    /// Let the account's jobs continue, because you are only replacing its token
+    #[arg(long, conflicts_with = "stop")]
+    pub(crate) keep_jobs: bool,
 }
 
 #[derive(Debug, Args)]

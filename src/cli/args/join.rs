@@ -71,6 +71,10 @@ pub(crate) struct JoinArgs {
     /// root, and starts no service
     #[arg(long, value_name = "DIR", value_parser = value_parsers::path_parser())]
     pub(crate) dir: Option<PathBuf>,
+    /// Allow this machine to be both a replica and a host. Whoever may manage one of its pools can then take over the
+    /// cluster, because hooks run as root
+    #[arg(long)]
+    pub(crate) share_machine: bool,
     /// Only write the files, without enabling or starting the service
     #[arg(long)]
     pub(crate) no_start: bool,

@@ -12,6 +12,10 @@ use remuda_wire::convert::limits::DURATION_DAYS_MAX;
 
 /// Parses a duration such as `2m 30s`, up to the maximum that the protocol supports.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
+        return Err("has the ambiguous unit M: write `m` for minutes, or `months`".to_owned());
+    }
+
     let days = DURATION_DAYS_MAX.unsigned_abs() - 1;
     let read = humantime::parse_duration(text).map_err(|error| match error {
         humantime::DurationError::NumberOverflow => format!("must be from 1ns to {days} days"),
@@ -79,6 +83,10 @@ mod tests {
     #[test]
     fn rejects_malformed_and_too_long_durations() {
         assert_eq!(parse_duration("2m 30s"), Ok(Duration::from_secs(150)));
+        for ambiguous in ["30M", "1h 5M", "5 M", "1M30s"] {
+            assert!(parse_duration(ambiguous).is_err_and(|why| why.contains("ambiguous")), "{ambiguous}");
+        }
+        assert!(parse_duration("2months").is_ok());
         assert_eq!(parse_duration("0s"), Ok(Duration::ZERO));
         assert_eq!(parse_duration("3650days"), Ok(Duration::from_secs(3650 * 86_400)));
         for (long, limit) in

@@ -36,9 +36,7 @@ pub(crate) async fn run_account_command(context: &Context, command: AccountComma
         AccountCommand::List => output::print(format, &context.client()?.list(ListAccountsRequest::default()).await?),
         AccountCommand::Whoami => output::print(format, &context.client()?.request(WhoAmIRequest {}).await?),
         AccountCommand::Token => print_saved_token(context),
-        AccountCommand::Remove(args) => {
-            output::print(format, &remove::remove_account(&context.client()?, &args.name, args.stop).await?)
-        }
+        AccountCommand::Remove(args) => output::print(format, &remove::remove_account(&context.client()?, args).await?),
     }
 }
 

@@ -37,6 +37,8 @@ use crate::state::scratch::{ScratchDir, remove_abandoned};
 
 mod directory;
 
+pub(crate) use directory::find_later_backup;
+
 use directory::PARTIAL_BACKUP_SUFFIX;
 
 /// The name prefix of the scratch directory into which a backup is unpacked for checking.

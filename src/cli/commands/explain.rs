@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 use remuda_wire::{health_checks, reasons, state_reasons};
 
 use crate::args::ExplainArgs;
-use crate::error::{CLIENT_ERROR_REASONS, Failure, REPLICA_DUPLICATED, REPLICA_REMOVED, RESTORE_REFUSAL_REASONS};
+use crate::error::{
+    CLIENT_ERROR_REASONS, CLUSTER_REPLACED, Failure, REPLICA_DUPLICATED, REPLICA_REMOVED, RESTORE_REFUSAL_REASONS,
+};
 use crate::output::{self, terminal};
 
 /// The error codes that the CLI itself reports for jobs and benchmarks, each as name, meaning and remedy.
@@ -76,7 +78,8 @@ fn all_reasons() -> impl Iterator<Item = ReasonEntry> {
         remedy: row.remedy,
     });
     let own = CLIENT_ERROR_REASONS.into_iter().map(entry("reported by the client"));
-    let replica_reasons = [REPLICA_DUPLICATED, REPLICA_REMOVED].into_iter().chain(RESTORE_REFUSAL_REASONS);
+    let replica_reasons =
+        [CLUSTER_REPLACED, REPLICA_DUPLICATED, REPLICA_REMOVED].into_iter().chain(RESTORE_REFUSAL_REASONS);
     let replica_reasons = replica_reasons.map(entry("reported by a replica"));
     let checks =
         health_checks::ALL.iter().map(|kind| (kind.name, kind.meaning, kind.remedy)).map(entry("cluster health check"));

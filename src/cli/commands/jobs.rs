@@ -23,7 +23,7 @@ pub(crate) mod find;
 pub(crate) mod keys;
 mod stop;
 
-pub(crate) use stop::{stop_jobs, stop_or_report_account_jobs};
+pub(crate) use stop::stop_jobs;
 
 /// The timeout for optional lookups that only add detail to a job's description.
 const DETAIL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -34,6 +34,8 @@ mod startup;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use remuda_agent::config::AgentConfig;
+use remuda_server::config::{ServerConfig, Sources};
 use serde_json::json;
 
 use crate::args::{Context, JoinArgs};
@@ -80,6 +82,9 @@ pub(crate) async fn join_cluster(context: &Context, args: &JoinArgs) -> Result<(
         Credentials::Bundle(bundle) => ("replica", replica::plan(&layout, &bundle, args).await?),
         Credentials::Invite(invite) => ("host", host::plan(context, &layout, invite, args).await?),
     };
+    if !args.share_machine {
+        check_has_no_other_role(&layout, &plan)?;
+    }
     let installed_service = if layout.is_system { Service::find(&layout, plan.daemon) } else { None };
     if let Some(service) = installed_service.as_ref().filter(|_| plan.needs_restart) {
         service.record_pending_restart(&layout)?;
@@ -100,7 +105,7 @@ pub(crate) async fn join_cluster(context: &Context, args: &JoinArgs) -> Result<(
         None => {
             print_note(format_args!("no service was started; to start the {role}, run: {command}"));
             if !args.no_start {
-                run_until_signal(plan.started.finish_without_service(plan.needs_restart)).await?;
+                run_until_signal(plan.started.finish_without_service(&plan)).await?;
             }
         }
     }
@@ -123,4 +128,20 @@ pub(crate) async fn join_cluster(context: &Context, args: &JoinArgs) -> Result<(
         "role": role, "settings": settings, "changed": changed, "service": unit, "command": command, "route": route
     });
     output::print_value(context.output, &result, None)
+}
+
+/// Fails if the plan would newly put a replica and an agent on one machine, as after a mix-up of two files.
+fn check_has_no_other_role(layout: &Layout, plan: &Plan) -> Result<(), Failure> {
+    let sources = |name: &str| Sources { file: Some(layout.settings_dir.join(name)), ..Sources::default() };
+    let is_replica = ServerConfig::load(&sources("server.toml")).is_ok();
+    let is_host = AgentConfig::load(&sources("agent.toml")).is_ok();
+    let role = match (plan.daemon, is_replica, is_host) {
+        ("agent", true, false) => "a replica",
+        ("server", false, true) => "a host",
+        _ => return Ok(()),
+    };
+    Err(Failure::usage(format!(
+        "this machine is {role} already. If it were both a replica and a host, whoever may manage one of its pools \
+         could take over the cluster, because hooks run as root. To accept that, add --share-machine"
+    )))
 }

@@ -11,6 +11,7 @@ use remuda_wire::convert::timestamp;
 use serde_json::json;
 
 use crate::args::{Context, RecoverArgs, ReplicaSettingsArgs};
+use crate::commands::backup::find_later_backup;
 use crate::daemon;
 use crate::error::Failure;
 use crate::output::formatting::{format_time, key_value_list};
@@ -27,6 +28,15 @@ pub(crate) async fn recover_cluster(context: &Context, args: RecoverArgs) -> Res
     warn_of_damage(survivor.summary(), survivor.damage());
 
     let cluster = survivor.summary().cluster.clone();
+    let backups = daemon::load_replica_settings(&args.settings)?.backup_dir();
+    if let Some(later) = find_later_backup(&backups, &cluster, survivor.summary().index) {
+        return Err(Failure::usage(format!(
+            "{} has changes that this replica lacks. Restore it instead, or move the later backups to another \
+             directory if you want to lose those changes",
+            later.display()
+        )));
+    }
+
     let confirmed = match args.confirm {
         Some(confirmed) => confirmed,
         None => prompt_for_cluster_id(survivor.summary())?,
@@ -131,10 +141,6 @@ pub(crate) fn report_new_cluster(
     );
     print_note("accounts that were removed after this data was written work again: check `remuda account list`");
     print_note("the new cluster has this release's feature level: upgrade any older replicas before you add them");
-    print_note(
-        "workers that were cordoned, sent to Maintenance or declared broken after this data was written may get jobs \
-         again as soon as their agents connect: keep those agents stopped until you have cordoned the workers",
-    );
 
     let lost = Duration::from_secs(successor.made_ms.saturating_sub(successor.newest_ms) / 1_000);
     let newest = timestamp(successor.newest_ms);
@@ -144,8 +150,7 @@ pub(crate) fn report_new_cluster(
             format!("all changes after {}, which is {} ago", format_time(newest), humantime::format_duration(lost));
         let mut next = "start this replica".to_owned();
         if !others.is_empty() {
-            next +=
-                ". Start the others with empty data directories and `bootstrap = false`, then:\nremuda cluster add ";
+            next += ". Start the others with empty data directories, then:\nremuda cluster add ";
             next += &others.join(" ");
         }
         return output::print_line(&key_value_list(vec![

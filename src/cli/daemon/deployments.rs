@@ -49,7 +49,7 @@ fn systemd_unit_matches_server_settings() {
     let flags = [("cluster", "1=127.0.0.1:7401".to_owned())];
     let config = load_server_config(&repo_path(INSTALLED_SETTINGS_PATH).to_string_lossy(), Vec::new(), &flags);
     let data_dir = config.data_dir.to_string_lossy();
-    assert_eq!(format!("/var/lib/{}", value("StateDirectory")), data_dir);
+    assert_eq!(format!("/var/lib/{}", value("StateDirectory").split(' ').next().unwrap()), data_dir);
     assert_eq!(value("RequiresMountsFor"), data_dir);
     assert_eq!(value("RestartPreventExitStatus"), format!("{EXIT_USAGE} {EXIT_REPLICA_DUPLICATED}"));
     assert_stop_timeout_is_sufficient(&config, value("TimeoutStopSec"));

@@ -6,8 +6,8 @@ use remuda_server::raft::data_dir::DataDirError;
 use remuda_server::raft::new_cluster::NewClusterError;
 
 use crate::error::{
-    EXIT_AUTH, EXIT_CONFLICT, EXIT_NO_CAPACITY, EXIT_NOT_FOUND, EXIT_OTHER, EXIT_USAGE, Failure, REPLICA_DUPLICATED,
-    REPLICA_REMOVED, RESTORE_REFUSAL_REASONS,
+    CLUSTER_REPLACED, EXIT_AUTH, EXIT_CONFLICT, EXIT_NO_CAPACITY, EXIT_NOT_FOUND, EXIT_OTHER, EXIT_USAGE, Failure,
+    REPLICA_DUPLICATED, REPLICA_REMOVED, RESTORE_REFUSAL_REASONS,
 };
 
 /// The advice appended to the error of a replica whose data is corrupt.
@@ -59,6 +59,9 @@ impl From<ServeError> for Failure {
         match error {
             ServeError::Start(StartError::Duplicated { .. }) => Self::Replica(message, &REPLICA_DUPLICATED),
             ServeError::Start(StartError::Removed(_)) => Self::Replica(message, &REPLICA_REMOVED),
+            ServeError::Start(StartError::Folder(DataDirError::Replaced { .. })) => {
+                Self::Replica(message, &CLUSTER_REPLACED)
+            }
             ServeError::Start(error) if error.is_damage() => Self::Other(format!("{message}. {CORRUPT_DATA_ADVICE}")),
             _ => Self::Other(message),
         }

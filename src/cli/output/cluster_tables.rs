@@ -1,6 +1,9 @@
 //! Formats the responses about a cluster's replicas and accounts as tables.
 
+use std::time::{Duration, SystemTime};
+
 use remuda_wire::v1;
+use remuda_wire::v1::get_cluster_status_response::Access;
 
 use crate::output::formatting::{enum_label, format_duration, format_table, format_time, key_value_list};
 use crate::output::tables::Tabular;
@@ -34,11 +37,35 @@ impl Tabular for v1::GetClusterStatusResponse {
             ("term", term.to_string()),
             ("feature level", self.feature_level.to_string()),
             ("version", self.version.clone()),
+            ("accounts", describe_access(self.access()).to_owned()),
+            ("last backup", describe_backups(&self.replicas)),
         ]);
 
         let replicas = format_table(&header, self.replicas.iter().map(row));
         let parts = [head, replicas, crate::commands::cluster::format_health_problems(&self.checks)];
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n\n")
+    }
+}
+
+fn describe_access(access: Access) -> &'static str {
+    match access {
+        Access::Unspecified => "unknown",
+        Access::Accounts => "required",
+        Access::Owner => "not required of root and the user who started the replica",
+        Access::Anybody => "not required, so anyone who reaches a replica has full access",
+    }
+}
+
+/// Describes the age of the newest backup, and notes if a lost disk would take its backups with it.
+fn describe_backups(replicas: &[v1::Replica]) -> String {
+    let times = replicas.iter().filter_map(|replica| SystemTime::try_from(replica.last_backup_at?).ok());
+    let Some(newest) = times.max() else { return "none".to_owned() };
+    let age = Duration::from_secs(newest.elapsed().unwrap_or_default().as_secs());
+    let age = format_duration(age.try_into().ok());
+    if replicas.iter().any(|replica| replica.backs_up_to_another_disk) {
+        format!("{age} ago")
+    } else {
+        format!("{age} ago, but only on the disks that hold the data: set `backup.dir`, or copy the backups")
     }
 }
 
@@ -98,7 +125,7 @@ impl Tabular for v1::ListAccountsResponse {
 impl Tabular for v1::WhoAmIResponse {
     fn table(&self) -> String {
         let Some(a) = &self.account else {
-            return "nobody: no access token was sent, and the cluster requires none".to_owned();
+            return "nobody: no access token was sent".to_owned();
         };
         key_value_list(vec![
             ("account", a.name.clone()),

@@ -16,11 +16,12 @@ use crate::command::NewAccount;
 use crate::id::{AccountId, AgentId, SecretHash};
 use crate::limits;
 use crate::model::account::{Account, Role};
+use crate::model::job::LiveJob;
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
 use crate::violation::Violations;
 
-use super::entry::Entry;
+use super::entry::{Entry, validate_actor_and_reason};
 
 impl Entry<'_> {
     pub(super) fn create_account(
@@ -48,6 +49,9 @@ impl Entry<'_> {
             return Ok(Outcome::AccountMade { account: id.clone() });
         }
 
+        if team.is_none() {
+            self.check_team_name_is_free(new_account)?;
+        }
         self.check_agent_key(new_account)?;
         self.check_join_account(new_account)?;
         let invited_host = self.invited_host(new_account)?;
@@ -68,6 +72,7 @@ impl Entry<'_> {
         let join = new_account.join.as_ref().and_then(|join| self.state.accounts.edit(join));
         if let Some(uses) = join.and_then(|join| join.uses.as_mut()) {
             *uses -= 1;
+            self.record_revocation();
         }
 
         let account = Account {
@@ -101,7 +106,60 @@ impl Entry<'_> {
         if let Some(agent) = agent {
             self.revoke_agent(id, &agent);
         }
+        self.record_revocation();
         Ok(Outcome::AccountRemoved { account: id.clone() })
+    }
+
+    pub(super) fn revoke_account(
+        &mut self,
+        id: &AccountId,
+        stops_jobs: bool,
+        actor: &Arc<str>,
+    ) -> Result<Outcome, Refusal> {
+        self.require_feature_level(limits::REVOCATIONS_LEVEL)?;
+        validate_actor_and_reason(actor, "")?;
+        let jobs = self.state.jobs_of_account(id);
+        let removed = match jobs.len() as u64 {
+            0 => self.remove_account(id)?,
+            jobs if !stops_jobs => return Err(Refusal::AccountHasJobs { account: id.clone(), jobs }),
+            // The account may have been removed earlier, while its jobs were kept.
+            _ => self.remove_account(id).unwrap_or_else(|_| Outcome::AccountRemoved { account: id.clone() }),
+        };
+
+        // A removed agent receives no more assignments, so its free workers must leave the pool.
+        if let Some(session) = id.agent().and_then(|agent| self.state.agents.get(&agent)?.session) {
+            self.end_session(session).expect("the session is live");
+        }
+
+        // Ending a wait can free a worker for another wait of this account, which is then a running job.
+        let reason = Arc::from(limits::ACCOUNT_REMOVED_REASON);
+        for job in jobs.iter().filter(|job| matches!(job, LiveJob::Waiting(_))) {
+            drop(self.stop_job(job, actor, &reason));
+        }
+        for job in self.state.jobs_of_account(id) {
+            self.stop_job(&job, actor, &reason).expect("the job is running");
+        }
+        Ok(removed)
+    }
+
+    fn record_revocation(&mut self) {
+        if self.has_feature_level(limits::REVOCATIONS_LEVEL) {
+            self.state.last_revocation.put((), self.moment.revision);
+        }
+    }
+
+    /// Refuses an account that names no team if other accounts are in the team that it would get from its name.
+    fn check_team_name_is_free(&self, new_account: &NewAccount) -> Result<(), Refusal> {
+        let name = new_account.account.as_str();
+        let mut violations = Violations::default();
+        if self.has_feature_level(limits::REVOCATIONS_LEVEL)
+            && new_account.role <= Role::Admin
+            && self.state.teams.iter().any(|(member, team)| **team == *name && *member != new_account.account)
+        {
+            let why = format!("must be set, because there is a team named {name}; to join it, set the team to {name}");
+            violations.add("team", why);
+        }
+        violations.into_result()
     }
 
     /// Returns `true` if the registry remembers this account's revoked access tokens, so that they cannot be used

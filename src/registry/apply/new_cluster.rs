@@ -13,6 +13,7 @@
 //! | leases | kept until the worker's agent reports whether they are still current (`registration.rs`) |
 //! | other workers | Lost, and therefore cleaned before they are offered |
 //! | lease-only workers | not cleaned while a holder of the old cluster may be using them (`handover/restore.rs`) |
+//! | orders and declarations | kept, and completed by those that the agents remember (`obligations.rs`) |
 //! | managed hosts | left alone until an administrator adopts them (`hosts.rs`) |
 //! | sessions, waiters, recorded outcomes, events, digest marks | deleted |
 //!
@@ -23,6 +24,7 @@
 //! * No worker is Available or Ready until the new cluster has cleaned it.
 
 mod ages;
+mod obligations;
 
 use crate::id::{
     AccountId, ClientId, ClusterId, PoolId, ReplicaId, RequestId, Revision, SessionId, Token, WaiterId, WorkerId,
@@ -45,6 +47,8 @@ const COUNTER_SLACK: Millis = Millis::secs(1);
 pub struct NewCluster {
     /// The new cluster's ID, which must never have been used before.
     pub id: ClusterId,
+    /// The clusters whose replicas must stop when they meet the new one. A practice restore has none.
+    pub replaces: Vec<ClusterId>,
     /// The new cluster's only replica.
     pub replica: ReplicaId,
     /// The last log entry that the old cluster is known to have had. The state's revision may be lower, since Raft
@@ -136,6 +140,7 @@ fn advance_counters(state: &mut State, new: &NewCluster, clock_ms: u64, elapsed_
 
     let first_token = Token(group.next_token);
     state.lineage.put((), Lineage { first_token, begins_after: revision });
+    state.replaced_clusters.put((), new.replaces.clone());
     let marks: Vec<Revision> = state.marks.iter().map(|(mark, _)| *mark).collect();
     for mark in marks {
         state.marks.remove(&mark);

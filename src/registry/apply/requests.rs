@@ -327,6 +327,8 @@ fn is_outcome_recorded(command: &Command) -> bool {
         | Command::CreateAccount(_)
         | Command::CreateTeamAccount { .. }
         | Command::RemoveAccount { .. }
+        | Command::RevokeAccount { .. }
+        | Command::RestoreObligations { .. }
         | Command::StopJob { .. }
         | Command::ReturnJob(_)
         | Command::ReportEnteredJob { .. }
@@ -383,6 +385,7 @@ fn outcome_to_record(outcome: &Outcome) -> Option<Record> {
         | Outcome::FeatureLevelRaised { .. }
         | Outcome::AccountMade { .. }
         | Outcome::AccountRemoved { .. }
+        | Outcome::ObligationsRestored { .. }
         | Outcome::JobVisited { .. }
         | Outcome::AskedToMakeWay { .. }
         | Outcome::HostsChanged { .. }

@@ -44,7 +44,8 @@ pub struct Account {
     pub role: Role,
     /// The pools that the account may access.
     pub pools: Scope,
-    /// The time from which the account's token is refused, if it expires.
+    /// The log time from which the account's token is refused, if it expires. Log time pauses during an outage, so
+    /// [`Self::expires_wall_ms`] can come first.
     pub expires_at: Option<LogTime>,
     /// The number of agents that may still use this account to enroll in the cluster, or `None` if unlimited.
     pub uses: Option<u32>,
@@ -81,6 +82,13 @@ impl Account {
     /// Returns `true` if this is the tombstone of a removed account.
     pub fn is_removed(&self) -> bool {
         self.secret == SecretHash::default()
+    }
+
+    /// Returns the time at which the account expires, in milliseconds since the Unix epoch. Returns `None` for an
+    /// agent's account, which expires only because the agent is absent, so that an outage must not count against it.
+    pub fn expires_wall_ms(&self) -> Option<u64> {
+        let lifetime = self.expires_at.filter(|_| self.role != Role::Agent)?.since(self.made.at);
+        Some(self.made.wall_ms.saturating_add(lifetime.0))
     }
 
     /// Returns `true` if the account has expired at `now`.
@@ -121,6 +129,16 @@ impl AccountId {
     /// Returns the ID of the account that belongs to `agent`.
     pub fn of_agent(agent: &AgentId) -> Self {
         Self(format!("{AGENT_ACCOUNT_PREFIX}{agent}").into())
+    }
+
+    /// Returns the name under which the account appears in logs and events, and with which its leases' holders begin.
+    pub fn actor(&self) -> String {
+        if self.agent().is_some() { self.to_string() } else { format!("accounts/{self}") }
+    }
+
+    /// Returns the name of the account that acquired a lease with this `holder`, if an account did.
+    pub(crate) fn name_in_holder(holder: &str) -> Option<&str> {
+        holder.split(' ').next()?.strip_prefix("accounts/")
     }
 
     /// Returns the agent that owns this account, or `None` if it is not an agent account.

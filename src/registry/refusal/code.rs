@@ -85,4 +85,5 @@ codes! {
     ResourceInUse,
     JobIdUsed,
     OthersOrders,
+    AccountHasJobs,
 }

@@ -98,6 +98,8 @@ impl StateLoader {
             Tag::MovedResources => load_table_row(&mut state.moved_resources, parts.text().map(AgentId), row),
             Tag::Inheritance => load_table_row(&mut state.inheritances, parts.heir(), row),
             Tag::RestoredAt => load_table_row(&mut state.restored_at, Some(()), row),
+            Tag::ReplacedClusters => load_table_row(&mut state.replaced_clusters, Some(()), row),
+            Tag::LastRevocation => load_table_row(&mut state.last_revocation, Some(()), row),
             Tag::NextAnnotations => load_table_row(&mut state.next_annotations, parts.worker(), row),
             Tag::Since => load_table_row(&mut state.since, parts.number().map(WaiterId), row),
             Tag::Asked => load_table_row(&mut state.asked, parts.worker(), row),

@@ -125,6 +125,10 @@ pub enum Table {
     PoolActivity = 42,
     /// The job keys whose caches have been reset, by pool.
     CacheResets = 43,
+    /// The clusters that this one has replaced through a restore or recovery.
+    ReplacedClusters = 44,
+    /// The latest revision at which an account was removed, or an invite lost one of its uses.
+    LastRevocation = 45,
 }
 
 /// The stored record of a return, which is the cleaning of a worker for reuse. It is written when the return ends, and

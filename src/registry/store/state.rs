@@ -61,7 +61,7 @@ macro_rules! each_table {
             group pools frozen classes agents workers waiters counts clients marks statistics job_keys lineage accounts
             teams warm visits since asked usage failed_checks pool_checks job_results revoked_tokens former_holders
             next_annotations hosts fleets moved_resources restored_at host_statuses controllers_seen inheritances
-            activity cache_resets)
+            activity cache_resets replaced_clusters last_revocation)
     };
     ($state:ident, $method:ident $arguments:tt: $($table:ident)+) => { [$($state.$table.$method $arguments),+] };
 }
@@ -109,6 +109,8 @@ pub struct State {
     pub(crate) inheritances: Table<Heir, Inheritance>,
     /// The time at which the cluster was restored from a backup, if it was.
     pub(crate) restored_at: Table<(), LogTime>,
+    pub(crate) replaced_clusters: Table<(), Vec<crate::id::ClusterId>>,
+    pub(crate) last_revocation: Table<(), Revision>,
     /// The new annotations that an agent reported for a lease-only worker (one that runs no commands) while it was
     /// leased. They take effect when that lease ends.
     pub(crate) next_annotations: Table<WorkerId, Labels>,
@@ -196,6 +198,8 @@ impl Default for State {
             moved_resources: Table::new(Tag::MovedResources),
             inheritances: Table::new(Tag::Inheritance),
             restored_at: Table::new(Tag::RestoredAt),
+            replaced_clusters: Table::new(Tag::ReplacedClusters),
+            last_revocation: Table::new(Tag::LastRevocation),
             next_annotations: Table::new(Tag::NextAnnotations),
             since: Table::new(Tag::Since),
             asked: Table::new(Tag::Asked),

@@ -13,11 +13,13 @@ use crate::id::{
 use crate::model::account::{Account, Role};
 use crate::model::agent::Agent;
 use crate::model::failure_policy::{JobKey, JobKeyId, is_suspended};
+use crate::model::job::LiveJob;
 use crate::model::pool::{Pool, PoolSpec};
 use crate::model::request::{ClientRow, OutcomeRow, Record};
 use crate::model::statistics::Statistics;
 use crate::model::worker::Worker;
 use crate::outcome::Grant;
+use crate::scheduling::affinity::TEAM_LABEL;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::waiter::Waiter;
 use crate::store::digest::Digest;
@@ -136,8 +138,14 @@ impl State {
         self.lineage.get(&()).map_or(1, |lineage| lineage.begins_after.0)
     }
 
-    /// Returns `true` if the lease epoch was issued by the cluster whose backup this one was restored from.
-    pub(crate) fn is_epoch_from_before_restore(&self, epoch: Token) -> bool {
+    /// Returns the clusters that this one has replaced through a restore or recovery. Their replicas must not run.
+    pub fn replaced_clusters(&self) -> &[ClusterId] {
+        self.replaced_clusters.get(&()).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns `true` if the lease epoch or session ID was issued by the cluster whose backup this one was restored
+    /// from.
+    pub fn is_epoch_from_before_restore(&self, epoch: Token) -> bool {
         self.lineage.get(&()).is_some_and(|lineage| epoch < lineage.first_token)
     }
 
@@ -195,6 +203,43 @@ impl State {
     /// Returns `true` if any account exists that has not been removed.
     pub fn has_accounts(&self) -> bool {
         self.accounts.iter().any(|(_, account)| !account.is_removed())
+    }
+
+    /// Returns the latest revision at which an account was removed, or an invite lost one of its uses. A backup from
+    /// before that revision would give the access back.
+    pub fn last_revocation(&self) -> Option<Revision> {
+        self.last_revocation.get(&()).copied()
+    }
+
+    /// Returns `true` if this cluster has removed the account of an agent. A removal that it knows only from a backup
+    /// does not count, because the agent may have joined again afterward.
+    pub fn has_removed_agent(&self, id: &AccountId) -> bool {
+        let begins_after = self.lineage.get(&()).map(|lineage| lineage.begins_after);
+        self.accounts.get(id).is_some_and(|account| account.is_removed() && Some(account.made.revision) > begins_after)
+    }
+
+    /// Lists the waiting and then the running jobs of an account. Those of an agent are the jobs on its workers.
+    ///
+    /// The last account of a team also has the jobs that were kept when its predecessors were removed.
+    pub fn jobs_of_account(&self, id: &AccountId) -> Vec<LiveJob> {
+        let running = |worker: &Worker| Some(LiveJob::Running(worker.id.clone(), worker.lease()?.epoch));
+        if let Some(agent) = id.agent() {
+            return self.workers_of(&agent).filter_map(running).collect();
+        }
+
+        let team = self.team(id);
+        let mut members =
+            self.accounts.iter().filter(|(other, row)| row.role <= Role::Admin && self.team(other) == team);
+        let is_last = members.next().is_some_and(|(first, _)| first == id) && members.next().is_none();
+        let is_own = |holder: &str, labels: &Labels| match AccountId::name_in_holder(holder) {
+            Some(name) => name == id.as_str() || (is_last && labels.get(TEAM_LABEL).is_some_and(|it| **it == *team)),
+            None => false,
+        };
+
+        let waiting = self.waiters.iter().filter(|(_, waiter)| is_own(&waiter.holder, &waiter.job_labels));
+        let leased =
+            self.workers().filter(|worker| worker.lease().is_some_and(|it| is_own(&it.holder, &it.job_labels)));
+        waiting.map(|(id, _)| LiveJob::Waiting(*id)).chain(leased.filter_map(running)).collect()
     }
 
     /// Returns the accounts that expire within `period`, earliest first. The accounts of agents are left out.

@@ -9,9 +9,7 @@ use remuda_registry::limits::{EVIDENCE_BYTES_MAX, ID_BYTES_MAX};
 use remuda_registry::request::Record;
 use remuda_registry::selector::Labels;
 use remuda_registry::warm::TEAM_LABEL;
-use remuda_registry::{
-    AccountId, AgentId, Command, LogTime, PoolId, Request, RequestId, SecretHash, State, Token, WorkerId,
-};
+use remuda_registry::{AccountId, AgentId, Command, PoolId, Request, RequestId, SecretHash, State, Token, WorkerId};
 use remuda_wire::name::{self, Parent};
 use remuda_wire::reasons;
 
@@ -62,7 +60,7 @@ pub struct Caller {
 pub(super) enum Identity {
     /// A caller with full access. It has no name if it is trusted only because accounts are not required.
     Trusted(Option<String>),
-    /// An unauthenticated caller in a cluster that requires accounts.
+    /// An unauthenticated caller that needs an account.
     Anonymous,
     /// A caller that presented an account's token.
     Account(Proposer),
@@ -115,11 +113,6 @@ pub(crate) fn visible_parents(state: &State, parent: &Parent) -> Vec<Parent> {
     state.pools().filter(|pool| scope.covers(&pool.id)).map(|pool| Parent::Pool(pool.id.clone())).collect()
 }
 
-/// Returns the name under which an account appears in logs and events.
-fn account_name(account: &AccountId) -> String {
-    if account.agent().is_some() { account.to_string() } else { format!("accounts/{account}") }
-}
-
 /// Runs `work` with `caller` as the task's current caller.
 pub(crate) fn serving<F: Future>(caller: Arc<Caller>, work: F) -> impl Future<Output = F::Output> {
     CALLER.scope(caller, work)
@@ -144,7 +137,7 @@ pub(crate) fn check(node: &Node, about: About<'_>) -> Result<(), Failure> {
 /// Returns the same errors as [`Access::identify`](super::Access::identify).
 pub(crate) fn check_agent(node: &Node, agent: &AgentId) -> Result<(), Failure> {
     let caller = caller();
-    caller.authorize_unless_trusted(|| node.read(|state| caller.authorize_agent(state, node.log_time(state), agent)))
+    caller.authorize_unless_trusted(|| node.read(|state| caller.authorize_agent(state, node, agent)))
 }
 
 /// Checks that the caller may stop a job of the given pool and team, or open temporary access to it (a visit). A client
@@ -182,10 +175,9 @@ pub(crate) async fn check_holder(node: &Node, renewals: &[Renewal], deadline: In
         node.read_index(deadline).await?;
     }
     let held = |state: &State| {
-        let now = node.log_time(state);
         renewals
             .iter()
-            .try_for_each(|lease| caller.authorize_lease_holder(state, now, &lease.worker, lease.epoch, &lease.secret))
+            .try_for_each(|lease| caller.authorize_lease_holder(state, node, &lease.worker, lease.epoch, &lease.secret))
     };
     caller.authorize_unless_trusted(|| node.read(held))
 }
@@ -246,7 +238,7 @@ impl Caller {
         match &self.who {
             Identity::Trusted(name) => name.clone().unwrap_or_default(),
             Identity::Anonymous => "nobody".to_owned(),
-            Identity::Account(proposer) => account_name(&proposer.account),
+            Identity::Account(proposer) => proposer.account.actor(),
         }
     }
 
@@ -261,9 +253,7 @@ impl Caller {
     /// Returns the same errors as [`Access::identify`](super::Access::identify).
     pub fn ask(&self, node: &Node, about: About<'_>) -> Result<(), Failure> {
         self.record_resource(about);
-        self.authorize_unless_trusted(|| {
-            node.read(|state| self.authorize(state, node.log_time(state), self.rule, about))
-        })
+        self.authorize_unless_trusted(|| node.read(|state| self.authorize(state, node, self.rule, about)))
     }
 
     /// Returns `true` if the caller may access `pool`.
@@ -314,7 +304,7 @@ impl Caller {
         let _ = self.detail.set(detail);
     }
 
-    fn authorize(&self, state: &State, now: LogTime, rule: Rule, about: About<'_>) -> Result<(), Failure> {
+    fn authorize(&self, state: &State, node: &Node, rule: Rule, about: About<'_>) -> Result<(), Failure> {
         let Proposer { account, secret } = match &self.who {
             Identity::Trusted(_) => return Ok(()),
             Identity::Anonymous if rule == Rule::Anybody => return Ok(()),
@@ -324,8 +314,11 @@ impl Caller {
             Identity::Account(proposer) => proposer,
         };
 
-        let (role, expired) = state.role_of(account, secret, now).ok_or_else(|| unknown_account_error(account))?;
-        if expired {
+        let (role, expired) =
+            state.role_of(account, secret, node.log_time(state)).ok_or_else(|| unknown_account_error(account))?;
+        let unconfirmed =
+            || Failure::new(reasons::NO_LEADER, "this replica cannot tell yet whether the token has expired");
+        if expired || state.account(account).map_or(Some(false), |row| node.has_expired(row)).ok_or_else(unconfirmed)? {
             let message = format!("the access token of account {account} has expired");
             return Err(Failure::new(reasons::TOKEN_EXPIRED, message).with("account", account));
         }
@@ -356,15 +349,15 @@ impl Caller {
 
     /// Checks that the caller is `agent` or a cluster admin. An admin is allowed because it could create any agent's
     /// account anyway.
-    fn authorize_agent(&self, state: &State, now: LogTime, agent: &AgentId) -> Result<(), Failure> {
-        self.authorize(state, now, Rule::Agent, About::None)?;
+    fn authorize_agent(&self, state: &State, node: &Node, agent: &AgentId) -> Result<(), Failure> {
+        self.authorize(state, node, Rule::Agent, About::None)?;
         match self.account().and_then(|proposer| proposer.account.agent()) {
             Some(own) if own == *agent => Ok(()),
             Some(own) => {
                 let message = format!("agent {own} cannot act as agent {agent}");
                 Err(Failure::new(reasons::ROLE_MISSING, message).with("agent", own))
             }
-            None => self.authorize(state, now, Rule::Cluster(Role::Admin), About::None),
+            None => self.authorize(state, node, Rule::Cluster(Role::Admin), About::None),
         }
     }
 
@@ -375,12 +368,12 @@ impl Caller {
     fn authorize_lease_holder(
         &self,
         state: &State,
-        now: LogTime,
+        node: &Node,
         worker: &WorkerId,
         epoch: Token,
         secret: &SecretHash,
     ) -> Result<(), Failure> {
-        self.authorize(state, now, Rule::Anybody, About::None)?;
+        self.authorize(state, node, Rule::Anybody, About::None)?;
         let has_secret = state.worker(worker).is_some_and(|row| {
             let live = row.lease().is_some_and(|lease| lease.epoch == epoch && lease.secret == *secret);
             let ended = row.last_lease.as_ref();
@@ -391,7 +384,7 @@ impl Caller {
         }
 
         let worker = About::Worker(worker);
-        self.authorize(state, now, Rule::Role(Role::Client), worker).inspect_err(|_| self.record_resource(worker))
+        self.authorize(state, node, Rule::Role(Role::Client), worker).inspect_err(|_| self.record_resource(worker))
     }
 
     /// Authorizes a batch of requests, which must also pass `check`, and records the caller as the issuer of those that
@@ -407,9 +400,8 @@ impl Caller {
             return (requests, results);
         }
         let results: Vec<_> = node.read(|state| {
-            let now = node.log_time(state);
             let admit = |request: &mut Request| {
-                self.authorize_command(state, now, &mut request.command)?;
+                self.authorize_command(state, node, &mut request.command)?;
                 check(state, request)
             };
             requests.iter_mut().map(admit).collect()
@@ -419,7 +411,7 @@ impl Caller {
     }
 
     /// Authorizes a command against the resource that it affects, and records in the command that the caller issued it.
-    fn authorize_command(&self, state: &State, now: LogTime, command: &mut Command) -> Result<(), Failure> {
+    fn authorize_command(&self, state: &State, node: &Node, command: &mut Command) -> Result<(), Failure> {
         if let Some(detail) = command_detail(command) {
             self.record_detail(detail);
         }
@@ -434,65 +426,72 @@ impl Caller {
             | Command::ResumeProbe { pool, actor, .. } => {
                 self.record_resource(About::Pool(pool));
                 *actor = self.signed(actor);
-                self.authorize(state, now, self.rule, About::Pool(pool))
+                self.authorize(state, node, self.rule, About::Pool(pool))
             }
             Command::Operate { worker, actor, .. } => {
                 self.record_resource(About::Worker(worker));
                 *actor = self.signed(actor);
-                self.authorize(state, now, self.rule, About::Worker(worker))
+                self.authorize(state, node, self.rule, About::Worker(worker))
             }
             // For these three, the service has already checked the job's team.
             Command::StopJob { actor, .. } => {
                 *actor = self.signed(actor);
-                self.authorize(state, now, Rule::Team, About::None)
+                self.authorize(state, node, Rule::Team, About::None)
             }
             Command::ReturnJob(request) => {
                 request.actor = self.signed(&request.actor);
-                self.authorize(state, now, Rule::Team, About::Worker(&request.worker))
+                self.authorize(state, node, Rule::Team, About::Worker(&request.worker))
             }
             Command::VisitJob { worker, visitor, .. } => {
                 visitor.actor = self.signed(&visitor.actor);
-                self.authorize(state, now, Rule::Team, About::Worker(worker))
+                self.authorize(state, node, Rule::Team, About::Worker(worker))
             }
             Command::AcquireWorker(acquire) | Command::AcquireWorkers { acquire, .. } => {
                 acquire.holder = self.signed(&acquire.holder);
                 self.set_team(state, &mut acquire.job_labels);
                 let pool = About::Pool(&acquire.pool);
-                self.authorize(state, now, client, pool).inspect_err(|_| self.record_resource(pool))
+                self.authorize(state, node, client, pool).inspect_err(|_| self.record_resource(pool))
             }
             Command::ClaimGrants { leases } => {
-                self.authorize(state, now, client, leases.first().map_or(About::None, |(it, _)| About::Pool(&it.pool)))
+                self.authorize(state, node, client, leases.first().map_or(About::None, |(it, _)| About::Pool(&it.pool)))
             }
             Command::CancelAcquire { request, .. } => {
                 let pool = pool_of(state, request);
-                self.authorize(state, now, client, pool.as_ref().map_or(About::None, About::Pool))
+                self.authorize(state, node, client, pool.as_ref().map_or(About::None, About::Pool))
             }
             Command::BeginReturn { worker, epoch, secret, .. }
             | Command::ReturnAfterExit { worker, epoch, secret, .. }
             | Command::DescribeJob { worker, epoch, secret, .. } => {
-                self.authorize_lease_holder(state, now, worker, *epoch, secret)
+                self.authorize_lease_holder(state, node, worker, *epoch, secret)
             }
             Command::OpenSession(open) | Command::OpenSessionWithDetails(open, _) => {
-                self.authorize_agent(state, now, &open.agent)
+                self.authorize_agent(state, node, &open.agent)
             }
             Command::ReportEnteredJob { worker, .. } => match state.worker(worker) {
-                Some(row) => self.authorize_agent(state, now, &row.agent),
-                None => self.authorize(state, now, Rule::Cluster(Role::Admin), About::None),
+                Some(row) => self.authorize_agent(state, node, &row.agent),
+                None => self.authorize(state, node, Rule::Cluster(Role::Admin), About::None),
             },
-            Command::CompleteCleaning { session, .. } => match state.session(*session) {
-                Some(agent) => self.authorize_agent(state, now, agent),
-                // The session is unknown, so the registry will refuse the command.
-                None => self.authorize(state, now, Rule::Agent, About::None),
-            },
+            Command::CompleteCleaning { session, .. } | Command::RestoreObligations { session, .. } => {
+                match state.session(*session) {
+                    Some(agent) => self.authorize_agent(state, node, agent),
+                    // The session is unknown, so the registry will refuse the command.
+                    None => self.authorize(state, node, Rule::Agent, About::None),
+                }
+            }
             Command::CreateAccount(new) | Command::CreateTeamAccount { account: new, .. } => {
-                let _ = self.about.set(account_name(&new.account));
-                self.authorize(state, now, self.rule, About::None)
+                let _ = self.about.set(new.account.actor());
+                self.authorize(state, node, self.rule, About::None)
             }
             Command::RemoveAccount { account } => {
-                let _ = self.about.set(account_name(account));
-                self.authorize(state, now, self.rule, About::None)
+                let _ = self.about.set(account.actor());
+                self.authorize(state, node, self.rule, About::None)
             }
-            Command::RaiseFeatureLevel { .. } => self.authorize(state, now, self.rule, About::None),
+            Command::RevokeAccount { account, actor, .. } => {
+                let _ = self.about.set(account.actor());
+                *actor = self.signed(actor);
+                self.authorize(state, node, self.rule, About::None)
+            }
+            Command::RaiseFeatureLevel { .. } => self.authorize(state, node, self.rule, About::None),
             other => {
                 tracing::error!(command = other.name(), "bug: a call tried to propose an internal command");
                 Err(Failure::new(reasons::INTERNAL, "this command cannot be proposed by a client"))

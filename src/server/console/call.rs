@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
-use axum::extract::{Path, Request, State};
+use axum::extract::{ConnectInfo, Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use http_body::Body as _;
@@ -22,6 +22,7 @@ use tonic_types::StatusExt as _;
 use tower::Service as _;
 
 use super::{Backend, Console, session};
+use crate::access::Origin;
 use crate::failure::Failure;
 
 /// The maximum size of a request body, which is ample for a pool's settings.
@@ -48,10 +49,11 @@ struct ErrorBody {
 /// Handles `POST /api/{service}/{method}`.
 pub(super) async fn call(
     State(console): State<Arc<Console>>,
+    ConnectInfo(from): ConnectInfo<Origin>,
     Path((service, method)): Path<(String, String)>,
     request: Request,
 ) -> Response {
-    let Some(backend) = console.open.get() else {
+    let Some(backend) = &console.backend(from) else {
         let progress = console.admin.progress.borrow().clone();
         return error_response(&Status::unavailable(format!("this replica is starting: {progress}")));
     };
@@ -123,7 +125,7 @@ async fn send_grpc_request(
     headers.insert(remuda_wire::release::HEADER, HeaderValue::from_static(remuda_wire::release::CURRENT));
     headers.extend(token.map(|token| (header::AUTHORIZATION, token)));
 
-    let mut services = backend.services.clone();
+    let mut services = backend.services();
     let Ok(()) = poll_fn(|cx| tower::Service::<Request>::poll_ready(&mut services, cx)).await;
     let Ok(answer) = services.call(request).await;
 

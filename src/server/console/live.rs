@@ -17,7 +17,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::extract::{Query, State};
+use axum::extract::{ConnectInfo, Query, State};
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
@@ -33,6 +33,7 @@ use serde_json::{Value, json};
 use tokio::time::Interval;
 
 use super::{Console, call, files, session};
+use crate::access::Origin;
 use crate::access::{About, Caller};
 use crate::hub::{Batch, RecentEvents, is_in_scope};
 use crate::lists::worker_list;
@@ -126,10 +127,11 @@ impl DisplayedPools {
 /// Handles `GET /api/live` by opening the event stream.
 pub(super) async fn live(
     State(console): State<Arc<Console>>,
+    ConnectInfo(from): ConnectInfo<Origin>,
     Query(query): Query<LiveQuery>,
     headers: HeaderMap,
 ) -> Response {
-    let Some(open) = console.open.get() else {
+    let Some(open) = &console.backend(from) else {
         return call::rejection_response(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
     };
     let token = session::usable_token(open, session::token(open, &headers)).await;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use remuda_wire::token::AccessToken;
@@ -39,10 +39,11 @@ pub(super) struct SignInRequest {
 /// Handles `POST /api/session`, which signs a user in or out.
 pub(super) async fn sign_in_or_out(
     State(console): State<Arc<Console>>,
+    ConnectInfo(from): ConnectInfo<Origin>,
     headers: HeaderMap,
     Json(SignInRequest { token }): Json<SignInRequest>,
 ) -> Response {
-    let Some(backend) = console.open.get() else {
+    let Some(backend) = &console.backend(from) else {
         return call::rejection_response(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
     };
 
@@ -77,20 +78,24 @@ fn parse_user_token(text: &str) -> Option<AccessToken> {
 }
 
 /// Returns the browser's access token, or `None` if there is none or it should be ignored. A token that this cluster
-/// does not recognize is ignored if the cluster does not require accounts.
+/// does not recognize is ignored if the caller needs no account.
 ///
 /// Browsers send a loopback cookie to every port, so it may belong to another cluster. Such a token must not lock the
 /// user out of an open cluster.
 pub(super) async fn usable_token(backend: &Backend, token: Option<HeaderValue>) -> Option<HeaderValue> {
     let token = token?;
-    (backend.replica.access.is_required() || is_valid_viewer_token(backend, token.clone()).await).then_some(token)
+    (!backend.replica.access.trusts(backend.origin) || is_valid_viewer_token(backend, token.clone()).await)
+        .then_some(token)
 }
 
 /// Returns `true` if the token belongs to an account of this cluster that may view the console.
 async fn is_valid_viewer_token(backend: &Backend, token: HeaderValue) -> bool {
     let access = &backend.replica.access;
     let deadline = Instant::now() + AUTH_TIMEOUT;
-    access.identify(&backend.replica.node, (VIEW_PERMISSION_METHOD, Some(token)), Origin::Pages, deadline).await.is_ok()
+    access
+        .identify(&backend.replica.node, (VIEW_PERMISSION_METHOD, Some(token)), backend.origin, deadline)
+        .await
+        .is_ok()
 }
 
 fn authorization_header(token: &AccessToken) -> Option<HeaderValue> {
@@ -146,9 +151,10 @@ fn token_from_cookie(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> 
 pub(super) async fn identify(backend: &Backend, token: Option<HeaderValue>) -> Result<Arc<Caller>, Failure> {
     let access = &backend.replica.access;
     let deadline = Instant::now() + AUTH_TIMEOUT;
-    let caller = access.identify(&backend.replica.node, (VIEW_PERMISSION_METHOD, token), Origin::Pages, deadline).await;
+    let caller =
+        access.identify(&backend.replica.node, (VIEW_PERMISSION_METHOD, token), backend.origin, deadline).await;
     caller.map_err(|Refused { failure, caller }| {
-        access.record(caller.as_deref(), VIEW_PERMISSION_METHOD, Origin::Pages, failure.reason.code);
+        access.record(caller.as_deref(), VIEW_PERMISSION_METHOD, backend.origin, failure.reason.code);
         failure
     })
 }

@@ -281,7 +281,7 @@ fn check_disks(facts: &ClusterFacts) -> CheckOutcome {
     }
     failed(
         format!(
-            "{}: free disk space is below `storage.disk_reserve_bytes`, so new leases are refused there",
+            "{}: free disk space is below `storage.disk_reserve_bytes`; once no replica has room, leases are refused",
             format_members(&low)
         ),
         "Free up space on the disk that holds `data_dir`; check it with `df -h` and `df -i`",

@@ -1,7 +1,7 @@
 //! Reports details of a replica's host and process: its admin endpoint, disk usage, start time, backups, connections
 //! and CPU time.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use remuda_wire::raft::v1::{HostStatus, ScheduledBackups};
@@ -15,21 +15,21 @@ use crate::transport::connection_limit::ClientConnections;
 /// Returns a function that reports the current host status. The function does not keep the replica alive.
 pub(crate) fn status_probe(
     settings: &ServerConfig,
-    backups: Option<&Arc<Backups>>,
+    backups: &Arc<Backups>,
     connections: ClientConnections,
 ) -> HostProbe {
     let scheme = if settings.protects_admin() { "https" } else { "http" };
     let admin_endpoint = format!("{scheme}://{}", settings.admin_endpoint());
     let data_dir = settings.data_dir.clone();
     let snapshot_entries = settings.raft.snapshot_entries;
-    let backups = backups.map(Arc::downgrade);
+    let backups = Arc::downgrade(backups);
     let started_unix_ms = unix_ms(SystemTime::now());
 
     Box::new(move || {
         let (disk_free_bytes, disk_total_bytes) = rustix::fs::statvfs(&data_dir).map_or((0, 0), |disk| {
             (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
         });
-        let backups = backups.as_ref().and_then(Weak::upgrade).map(|backups| (backups.every(), backups.standing()));
+        let backups = backups.upgrade().map(|backups| (backups.every(), backups.standing()));
 
         HostStatus {
             admin_endpoint: admin_endpoint.clone(),
@@ -45,6 +45,7 @@ pub(crate) fn status_probe(
                 every_ms: duration_to_millis(every),
                 age_ms: duration_to_millis(status.age()),
                 problem: status.problem,
+                on_another_disk: status.is_on_another_disk,
             }),
         }
     })

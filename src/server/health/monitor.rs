@@ -49,7 +49,6 @@ pub struct HealthMonitor {
     metrics: Arc<Metrics>,
     snapshot_entries: u64,
     contact_lost_after: Duration,
-    requires_accounts: bool,
     /// The last observed progress of each member. Empty unless this replica is the leader.
     last_seen: Mutex<BTreeMap<ReplicaId, MemberObservation>>,
     /// The history of observed leaders.
@@ -68,7 +67,6 @@ impl HealthMonitor {
             metrics,
             snapshot_entries: settings.raft.snapshot_entries,
             contact_lost_after: settings.contact_lost_after(),
-            requires_accounts: settings.requires_accounts(),
             last_seen: Mutex::default(),
             leaders: Leaders::default(),
             has_peer_with_space: AtomicBool::new(true),
@@ -154,7 +152,7 @@ impl HealthMonitor {
             hears_leader: self.has_contact(),
             caught_up: self.caught_up.load(Ordering::Relaxed),
             disk_is_low: self.node.disk_is_low(),
-            shut: self.requires_accounts && self.node.read(|state| !state.has_accounts()),
+            shut: self.node.requires_accounts() && self.node.read(|state| !state.has_accounts()),
             stopping: self.stopping.load(Ordering::Relaxed),
         })
     }
@@ -216,7 +214,7 @@ impl HealthMonitor {
             waiting: leads.then(|| self.node.waiting()),
             odd_clocks: self.node.odd_clocks().map(|odd| (odd.replicas.into_iter().map(ReplicaId).collect(), odd.by)),
             other_clusters: other_clusters.into_iter().collect(),
-            invites: self.node.read(|state| invites_near_expiry(state, self.node.log_time(state))),
+            invites: self.node.read(|state| invites_near_expiry(state, self.node.log_time(state), wall_ms)),
         }
     }
 
@@ -263,15 +261,15 @@ fn find_different_states(members: &[MemberAnswer]) -> Option<Revision> {
 
 /// Returns the invites (accounts with which new hosts join) that have uses left and whose expiry is within the warning
 /// period before or after `now`.
-fn invites_near_expiry(state: &State, now: LogTime) -> Vec<InviteFacts> {
+fn invites_near_expiry(state: &State, now: LogTime, wall_ms: u64) -> Vec<InviteFacts> {
     let period_ms = cluster::INVITE_WARNING_PERIOD.as_secs() * 1_000;
     let period = LogTime(now.0.saturating_sub(period_ms))..LogTime(now.0.saturating_add(period_ms));
     let accounts = state.accounts_expiring_in(period);
     let invites = accounts.filter(|(_, account)| account.role == Role::Join && account.uses != Some(0));
     let facts = invites.filter_map(|(id, account)| {
-        let until_expiry = |from: LogTime| Some(Duration::from_millis(account.expires_at?.0.saturating_sub(from.0)));
-        let lifetime = until_expiry(account.made.at)?;
-        Some(InviteFacts { name: id.to_string(), lifetime, remaining: until_expiry(now)? })
+        let until_expiry = |from: u64| Some(Duration::from_millis(account.expires_wall_ms()?.saturating_sub(from)));
+        let lifetime = until_expiry(account.made.wall_ms)?;
+        Some(InviteFacts { name: id.to_string(), lifetime, remaining: until_expiry(wall_ms)? })
     });
     facts.collect()
 }

@@ -31,7 +31,7 @@ pub(crate) fn checks(facts: ReadinessFacts) -> Vec<(&'static str, CheckResult)> 
         true => CheckResult::Passed,
         false => CheckResult::Failed(otherwise.to_owned()),
     };
-    let low = "free space is below storage.disk_reserve_bytes: this replica refuses new leases";
+    let low = "free space is below storage.disk_reserve_bytes: leases are refused unless another replica has room";
     let shut = "accounts are required, and there are none; create the first one on this machine, replacing DIR with \
         `data_dir`: remuda --endpoints unix:DIR/admin.sock account create admin --role admin --out admin.token";
     let disk = if facts.disk_is_low { CheckResult::Warning(low.to_owned()) } else { CheckResult::Passed };

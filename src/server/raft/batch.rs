@@ -42,6 +42,7 @@ use super::clock::{Clock, Stamp, TICK};
 use super::metrics::RaftMetrics;
 use super::propose::{Committed, ProposeError, Proposed, outcome_unknown};
 use super::types::{Answer, CommittedLeaderId, Payload, TypeConfig};
+use super::wall_clocks::WallClocks;
 use crate::failpoint;
 use crate::util::ticks;
 
@@ -106,9 +107,9 @@ pub(crate) struct Batcher {
 
 impl Batcher {
     /// Spawns the task that drains the queue. The task exits when the last handle is dropped.
-    pub(crate) fn start(raft: Raft, clock: Arc<Clock>, metrics: RaftMetrics) -> Batcher {
+    pub(crate) fn start(raft: Raft, clock: Arc<Clock>, wall_clocks: Arc<WallClocks>, metrics: RaftMetrics) -> Batcher {
         let (sender, queue) = mpsc::unbounded_channel();
-        let writer = FrameWriter { raft, clock, metrics: metrics.clone() };
+        let writer = FrameWriter { raft, clock, wall_clocks, metrics: metrics.clone() };
         tokio::spawn(run(writer, queue));
         Batcher::new(sender, metrics)
     }
@@ -263,6 +264,7 @@ fn split_forwarded_frame(frame: &[u8]) -> Result<Vec<ProposalPart>, FrameError> 
 struct FrameWriter {
     raft: Raft,
     clock: Arc<Clock>,
+    wall_clocks: Arc<WallClocks>,
     metrics: RaftMetrics,
 }
 
@@ -417,7 +419,7 @@ fn take_items_for_frame<T>(gathered: &mut VecDeque<T>, size: impl Fn(&T) -> (usi
 /// Combines the queued commands in `items` into one timestamped log entry and submits it to openraft. Commands are
 /// rejected if their deadline has passed or they are restricted to another term.
 async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSlot) {
-    let FrameWriter { raft, clock, metrics } = writer;
+    let FrameWriter { raft, clock, wall_clocks, metrics } = writer;
     let term = clock.leads_in().filter(|_| !clock.has_lost_quorum());
     let now = Instant::now();
 
@@ -445,7 +447,7 @@ async fn submit_frame(writer: &FrameWriter, items: Vec<QueueItem>, slot: FrameSl
         return;
     }
 
-    let frame = Frame::join(term, stamp.time, wall_ms(), stamp.gap, &requests);
+    let frame = Frame::join(term, stamp.time, wall_clocks.correct(wall_ms(), Instant::now()), stamp.gap, &requests);
     let (responder, response) = ProgressResponder::<TypeConfig, ClientWriteResult<TypeConfig>>::complete_only();
     // Tests aim the failpoints at a command, which a tick could precede at any moment.
     let has_failpoints = cfg!(debug_assertions) && !is_tick(&requests);

@@ -7,12 +7,14 @@
 //! | data directory | responses | decision |
 //! |---|---|---|
 //! | any | another process has the same replica id and store id | the directory is a copy: `REPLICA_DUPLICATED` |
-//! | has a log or a vote | the leader objects to this replica | discard the data and start empty |
+//! | has a log or a vote | a cluster names this one as replaced | stop, and keep the data: `CLUSTER_REPLACED` |
+//! | | the leader objects to this replica | discard the data and start empty |
 //! | | anything else, including no response | continue as before |
 //! | empty | a membership includes its store id | join, with the replica id from that membership |
 //! | | the same, but the leader has seen it acknowledge entries | discard the store id and start again |
 //! | | other replicas have data | wait to be admitted |
 //! | | an empty peer knows of a cluster | wait for the address of a member |
+//! | | a founder's machine has run a cluster | wait for a restore |
 //! | | all founders respond and are empty | the first founder initializes the cluster |
 //! | | a founder does not respond | wait for that founder |
 //!
@@ -82,6 +84,8 @@ pub(crate) enum Decision {
     StartAnew(String),
     /// Stop, because the process at this endpoint uses a copy of the same data directory.
     Duplicated(String),
+    /// Stop, because the cluster has been replaced, as the text explains.
+    Replaced(String),
     /// Wait, then ask the peers again.
     Wait {
         /// A description of what the replica is waiting for.
@@ -115,6 +119,9 @@ pub(crate) fn decide(
     }
 
     if let Some(stored_state) = stored_state {
+        if let Some(reason) = find_successor(&stored_state.cluster, answers) {
+            return Decision::Replaced(reason);
+        }
         return find_objection(me, stored_state, answers).map_or(Decision::Continue, Decision::StartAnew);
     }
 
@@ -134,6 +141,15 @@ pub(crate) fn decide(
             existing.unwrap_or_else(|| decide_cluster_creation(me, founders, answers))
         }
     }
+}
+
+/// Looks for a replica whose cluster has replaced `cluster` through a restore or recovery, and describes it.
+pub(crate) fn find_successor(cluster: &str, answers: &Answers) -> Option<String> {
+    answers.iter().find_map(|(endpoint, answer)| {
+        let answer =
+            answer.as_ref().ok().filter(|it| it.replaced_clusters.iter().any(|replaced| replaced == cluster))?;
+        Some(format!("cluster {cluster} was replaced by cluster {}, which responded at {endpoint}", answer.cluster_id))
+    })
 }
 
 /// Returns `true` if the leader of `cluster` has seen this replica acknowledge log entries.
@@ -273,6 +289,10 @@ fn decide_cluster_creation(me: &Introduction, founders: &Founders, answers: &Ans
     let is_me = |endpoint: &String| matches!(answers.get(endpoint), Some(Ok(answer)) if answer.process == me.process);
     let own = founders.own.or_else(|| founders.endpoints.iter().find(|(_, at)| is_me(at)).map(|(id, _)| *id));
 
+    if own.is_some() && !me.history_files.is_empty() {
+        return Decision::wait(describe_history("this replica", &me.history_files));
+    }
+
     let mut members = BTreeMap::new();
     for (id, endpoint) in founders.endpoints.iter().filter(|(id, _)| Some(**id) != own) {
         let answer = match answers.get(endpoint) {
@@ -281,6 +301,9 @@ fn decide_cluster_creation(me: &Introduction, founders: &Founders, answers: &Ans
             None => return Decision::wait(format!("peer {id} was not asked yet")),
         };
 
+        if !answer.history_files.is_empty() {
+            return Decision::wait(describe_history(endpoint, &answer.history_files));
+        }
         let reported_id = answer.replica_id;
         if reported_id != *id && (1..ASSIGNED_FROM).contains(&reported_id) {
             return Decision::wait(format!("{endpoint} is replica {reported_id}, not {id}"));
@@ -311,6 +334,16 @@ fn decide_cluster_creation(me: &Introduction, founders: &Founders, answers: &Ans
         return Decision::wait("`cluster` lists one replica twice".to_owned());
     }
     Decision::Initialize(own, members)
+}
+
+/// Explains why no cluster is created with an empty `replica` whose machine has run one, as its `files` show.
+fn describe_history(replica: &str, files: &[String]) -> String {
+    format!(
+        "{replica} has run a cluster before, so it does not create an empty one. Start that cluster's other replicas, \
+         mount the disk with its data, or restore a backup. To begin again with an empty cluster, delete {} on its \
+         machine and restart it",
+        files.join(" and ")
+    )
 }
 
 #[cfg(test)]

@@ -62,6 +62,17 @@ impl Node {
         }
     }
 
+    /// Reserves disk space for the next start again, if this one has used it.
+    pub(crate) fn reserve_disk_space(&self) {
+        super::log::spare::reserve_disk_space(&self.inner.folder.log());
+    }
+
+    /// Stops this replica because its cluster has been replaced, and stores the reason to keep it from starting again.
+    pub(super) fn stop_as_replaced(&self, reason: &str) {
+        let error = run_blocking(|| self.inner.folder.mark_as_replaced(reason));
+        self.stop(StopReason::Fatal(error.to_string()));
+    }
+
     /// Stops this replica because one of its files is damaged. The next start verifies the files again.
     pub(super) fn stop_as_damaged(&self, damage: &str) {
         if !self.is_stopping() {

@@ -8,6 +8,7 @@
 //!   <data>/replica/log/       the log's database and seal   } both record the same replica id and store id
 //!   <data>/replica/state/     the state's databases         }
 //!   <data>/replica/diverged   why the replica must not start, if its data was found to differ from the cluster's
+//!   <data>/replica/replaced   why the replica must not start, if a restore or recovery has replaced its cluster
 //!   <data>/replica/reverted   why the replica must not vote, if it was found to have lost acknowledged entries
 //!   <data>/replica.removed-N  the data of replica N after it was removed; deleted once this replica is a voter again
 //! ```
@@ -40,6 +41,8 @@ use crate::raft::types::{ASSIGNED_FROM, Identity, ReplicaId, StoreId};
 const REMOVED_DIR_PREFIX: &str = "replica.removed-";
 /// The file that keeps a replica from starting once its data has been found to differ from the cluster's.
 const DIVERGED_FILE: &str = "diverged";
+/// The file that keeps a replica from starting once it has met the successor of its cluster.
+const REPLACED_FILE: &str = "replaced";
 
 /// An error from opening or creating a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -85,6 +88,17 @@ pub enum DataDirError {
         found: ReplicaId,
         /// The replica id in the settings.
         configured: ReplicaId,
+    },
+    /// The directory holds the data of a cluster that a restore or recovery has replaced.
+    #[error(
+        "CLUSTER_REPLACED: {reason}. This replica keeps its data, and does not start while {} exists",
+        .marker.display()
+    )]
+    Replaced {
+        /// A description of the successor.
+        reason: String,
+        /// The file that records the reason.
+        marker: PathBuf,
     },
     /// A restore into the directory was interrupted. Starting empty instead could create a second cluster.
     #[error(
@@ -149,6 +163,11 @@ impl DataDir {
             return Err(DataDirError::Damaged(String::from_utf8_lossy(&reason).into_owned()));
         }
 
+        let marker = replica_dir.join(REPLACED_FILE);
+        if let Ok(reason) = fs::read_to_string(&marker) {
+            return Err(DataDirError::Replaced { reason, marker });
+        }
+
         let identity = read_identity_file(&replica_dir.join("store"))?;
         let is_founder = (1..ASSIGNED_FROM).contains(&identity.replica);
         let data_dir = DataDir { identity, root: root.to_owned(), _lock: lock };
@@ -203,6 +222,15 @@ impl DataDir {
         if let Err(error) = write_atomically(&self.root.join(REPLICA_DIR).join(DIVERGED_FILE), reason.as_bytes()) {
             tracing::error!(%error, "cannot record that this replica has diverged: do not start it with this data");
         }
+    }
+
+    /// Durably records that this replica's cluster has been replaced, and returns the error that later starts report.
+    pub(super) fn mark_as_replaced(&self, reason: &str) -> DataDirError {
+        let marker = self.root.join(REPLICA_DIR).join(REPLACED_FILE);
+        if let Err(error) = write_atomically(&marker, reason.as_bytes()) {
+            tracing::error!(%error, "cannot record that this replica's cluster was replaced: do not start it again");
+        }
+        DataDirError::Replaced { reason: reason.to_owned(), marker }
     }
 
     /// Durably records that this replica has lost acknowledged entries, so that it does not vote after a restart.

@@ -39,6 +39,12 @@ pub(crate) struct Introduction {
     /// Whether the settings list no other replica, so that this replica would create its own cluster if its disk were
     /// empty.
     pub founds_alone: bool,
+    /// Whether the settings require accounts.
+    pub requires_accounts: bool,
+    /// The clusters that the replica's cluster has replaced, as far as that was known at startup.
+    pub replaced_clusters: Vec<String>,
+    /// The files that showed at startup that this machine has run a cluster.
+    pub history_files: Vec<String>,
 }
 
 impl Introduction {
@@ -70,6 +76,9 @@ impl Introduction {
             feature_level_max: super::upgrade::own_max_feature_level(),
             process: self.process,
             removed: self.removed && members.is_empty(),
+            replaced_clusters: self.replaced_clusters.clone(),
+            requires_accounts: self.requires_accounts,
+            history_files: self.history_files.clone(),
         }
     }
 }

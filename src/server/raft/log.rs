@@ -33,7 +33,7 @@ mod row;
 mod salvage;
 mod seal;
 mod sizes;
-mod spare;
+pub(super) mod spare;
 mod tail;
 #[cfg(test)]
 pub(in crate::raft) mod tests;
@@ -44,7 +44,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::storage::{LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader as _};
@@ -82,20 +82,15 @@ pub(crate) struct LogOptions {
     pub journal: u64,
     /// How long batches stay only in the journal, so that they can be written to RocksDB together.
     pub gathers_for: Duration,
-    /// The period after the log is opened during which RocksDB may accumulate more table files than usual before
-    /// compacting them. This leaves the CPU and disk to the startup work that clients are waiting for.
-    pub settles_in: Duration,
 }
 
 impl Default for LogOptions {
     fn default() -> LogOptions {
-        // This is long enough to load a million workers and elect a leader.
-        let settles_in = Duration::from_secs(30);
         let gathers_for = Duration::from_millis(20);
         let journal = 12 << 20;
         #[cfg(test)]
         let journal = crate::raft::simulation::disk::adapt_journal_size(journal);
-        LogOptions { tail_bytes: 32 << 20, write_buffer: 16 << 20, journal, gathers_for, settles_in }
+        LogOptions { tail_bytes: 32 << 20, write_buffer: 16 << 20, journal, gathers_for }
     }
 }
 
@@ -164,7 +159,6 @@ impl LogStore {
             tail: Arc::clone(&tail),
             sealer,
             metrics: metrics.clone(),
-            startup_ends_at: Some(Instant::now() + options.settles_in),
             unevicted: None,
         };
         let threads =

@@ -12,6 +12,8 @@
 //! # Invariants
 //! * No new cluster is created while a replica with data responds at an address of the previous cluster, because
 //!   clients and agents would find both.
+//! * The new cluster names the clusters that it replaces, whose replicas stop when they meet it. A practice restore
+//!   names none.
 //! * If either command is killed, it has either completed or can be repeated. `unfinished` describes how a later start
 //!   treats the leftover directories: it never mistakes a partial directory for a complete one, or an interrupted
 //!   restore for an empty replica.
@@ -36,8 +38,10 @@ use super::data_dir::{DataDirError, take_lock};
 use super::log::{LogOptions, LogStore, OpenError};
 use super::state::database::Database;
 use super::state::record::AppliedRecord;
+use super::state::shared::cluster_of;
 use super::types::{Identity, LogId, Member, Membership, ReplicaId, StoreId, StoredMembership, Vote, log_id};
 use super::unfinished_dir::{DataSource, REPLICA_DIR, UnfinishedDir};
+use crate::history;
 
 pub use recover::{Survivor, SurvivorSummary};
 pub use restore::{BackupSummary, examine, restore};
@@ -176,18 +180,25 @@ struct PreviousCluster {
 
 impl PreviousCluster {
     /// Turns the previous cluster's state into a new cluster whose only member is `replica`, and finishes writing that
-    /// replica's data directory. The caller must still move the directory into place.
+    /// replica's data directory. The caller must still move the directory into place. A cluster that `is_practice`
+    /// does not replace the previous one.
     async fn into_new_cluster(
         mut self,
         replica: &FirstReplica,
+        is_practice: bool,
     ) -> Result<(UnfinishedDir, LockedFile, Successor), NewClusterError> {
         let cluster = uuid::Uuid::new_v4().to_string();
         let newest_ms = self.state.group().wall_ms;
         let lost_ms = replica.lost.map(|lost| u64::try_from(lost.as_millis()).unwrap_or(u64::MAX));
         let clock_ms = wall_ms();
         let made_ms = lost_ms.map_or(clock_ms, |lost| newest_ms.saturating_add(lost));
+        // This machine may have run a later cluster than the backup's, if that was restored before.
+        let previous = [Some(cluster_of(&self.state)), history::last_cluster(&replica.data_dir)];
+        let replaced: BTreeSet<_> =
+            replaced_clusters(&self.state).into_iter().chain(previous.into_iter().flatten()).collect();
         let new = NewCluster {
             id: ClusterId::from(cluster.as_str()),
+            replaces: replaced.iter().filter(|_| !is_practice).map(|id| ClusterId::from(id.as_str())).collect(),
             replica: remuda_registry::ReplicaId(replica.id),
             revision: Revision(self.last.map_or(0, |last| last.index)),
             term: self.term,
@@ -212,6 +223,11 @@ impl PreviousCluster {
         self.directory.complete(self.database)?;
         Ok((self.directory, self.lock, Successor { cluster, newest_ms, made_ms }))
     }
+}
+
+/// Returns the IDs of the clusters that the cluster with this state has replaced.
+pub(super) fn replaced_clusters(state: &State) -> Vec<String> {
+    state.replaced_clusters().iter().map(ToString::to_string).collect()
 }
 
 /// Writes the state's pending changes to its database.

@@ -87,7 +87,7 @@ pub(super) struct Inner {
     /// The policy that decides how much of the log is purged.
     pub(super) purge: Arc<PurgePolicy>,
     pub(super) clock: Arc<Clock>,
-    pub(super) wall_clocks: WallClocks,
+    pub(super) wall_clocks: Arc<WallClocks>,
     /// How long this replica has had pending work without making progress, in milliseconds, as measured by the
     /// watchdog.
     pub(super) stalled_ms: AtomicU64,
@@ -112,6 +112,7 @@ pub(super) struct Inner {
     pub(super) reads: std::sync::OnceLock<ReadIndex>,
     /// The cluster's id, once the state has one.
     pub(super) cluster: std::sync::OnceLock<String>,
+    pub(super) replaced_clusters: std::sync::OnceLock<Vec<String>>,
     pub(super) relay: Arc<dyn RelaySink>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) stop: watch::Sender<Option<StopReason>>,
@@ -145,6 +146,15 @@ impl Node {
         found.map_or_else(String::new, |found| self.inner.cluster.get_or_init(|| found).clone())
     }
 
+    /// Returns the clusters that this one has replaced. They are cached like the cluster id, with which they are set.
+    pub(super) fn replaced_clusters(&self) -> Vec<String> {
+        if self.cluster_id().is_empty() {
+            return Vec::new();
+        }
+        let read = || self.read_blocking(super::new_cluster::replaced_clusters);
+        self.inner.replaced_clusters.get_or_init(read).clone()
+    }
+
     /// Reads the in-memory registry. This blocks the application of entries, so use it only for lookups of single keys.
     pub fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         self.inner.shared.read(read)
@@ -170,6 +180,14 @@ impl Node {
             tracing::error!(%error, "cannot read the state database");
             ReadError::Stopping
         })
+    }
+
+    /// Waits until a snapshot would include every write that was acknowledged before this call.
+    ///
+    /// # Errors
+    /// Returns [`ReadError`] if this replica cannot catch up with a leader in time.
+    pub(crate) async fn prepare_backup(&self, deadline: Instant) -> Result<(), ReadError> {
+        self.read_index(deadline).await.map(drop)
     }
 
     /// Takes a snapshot of the current state for a backup.
@@ -243,6 +261,13 @@ impl Node {
     /// is in milliseconds since the Unix epoch, or 0 until it is known.
     pub fn wall_ms(&self) -> u64 {
         self.inner.wall_clocks.now(wall_ms(), Instant::now())
+    }
+
+    /// Returns whether an account has expired by the wall clocks of most replicas. Returns `None` if this replica's
+    /// clock says so, and too few of the others are known to confirm it.
+    pub(crate) fn has_expired(&self, account: &remuda_registry::account::Account) -> Option<bool> {
+        let Some(at_ms) = account.expires_wall_ms() else { return Some(false) };
+        self.inner.wall_clocks.has_passed(at_ms, wall_ms(), Instant::now())
     }
 
     /// Returns the replicas whose wall clocks disagree with the others, or `None` if all agree.

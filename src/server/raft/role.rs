@@ -25,13 +25,14 @@ use openraft::storage::RaftLogStorage;
 use remuda_registry::{Command, Frame};
 use tokio::sync::mpsc;
 
-use super::bootstrap::{Decision, Founders, Memory, decide, find_rollback, has_own_leader};
+use super::bootstrap::{Decision, Founders, Memory, decide, find_rollback, find_successor, has_own_leader};
 use super::data_dir::{DataDir, DataDirError, find_inaccessible_file};
 use super::introduction::{Answers, EarlyCallers, Introduction, ask_around};
 use super::log::{LogOptions, LogStore};
 use super::net::addresses::has_leader;
 use super::net::channel::Channels;
 use super::net::history::{can_be_replaced, describe_contradiction, is_term_forgotten};
+use super::new_cluster::replaced_clusters;
 use super::settings::NodeSettings;
 use super::start::{Hooks, StartError};
 use super::state::Shared;
@@ -131,15 +132,15 @@ pub(super) struct RoleResolver<'a> {
 
 impl RoleResolver<'_> {
     /// Opens the data directory, and asks the peers until it is clear whether this replica resumes its membership,
-    /// joins a cluster or creates one. Returns the opened directory and, if it must create the cluster, the initial
-    /// members.
+    /// joins a cluster or creates one. Returns the opened directory, the initial members if it must create the
+    /// cluster, and the peers' last responses.
     ///
     /// # Errors
     /// See [`StartError`].
     pub(super) async fn find_role(
         &self,
         mut data_dir: DataDir,
-    ) -> Result<(OpenedDataDir, Option<BTreeMap<ReplicaId, Member>>), StartError> {
+    ) -> Result<(OpenedDataDir, Option<BTreeMap<ReplicaId, Member>>, Answers), StartError> {
         loop {
             let identity = data_dir.identity;
             self.set_introduction(Introduction { identity, ..self.introduction() });
@@ -155,7 +156,9 @@ impl RoleResolver<'_> {
             let cluster =
                 stored_summary.as_ref().map_or_else(String::new, |stored_summary| stored_summary.cluster.clone());
             let removed = opened.folder.was_removed();
-            self.set_introduction(Introduction { cluster, empty: stored_summary.is_none(), removed, ..me });
+            let empty = stored_summary.is_none();
+            let replaced_clusters = opened.shared.read(replaced_clusters);
+            self.set_introduction(Introduction { cluster, empty, removed, replaced_clusters, ..me });
             if let Some(stored) = &stored_summary {
                 self.wait_if_rolled_back(&opened, stored, &mut answers).await;
             }
@@ -167,9 +170,11 @@ impl RoleResolver<'_> {
             data_dir = loop {
                 let decision = decide(&self.introduction(), stored_summary.as_ref(), &founders, &answers);
                 match self.delay_sole_founder(decision) {
-                    Decision::Continue => return Ok((self.check_history(opened, &answers).await?, None)),
-                    Decision::Join(id) if id == identity.replica => return Ok((opened, None)),
-                    Decision::Initialize(id, members) if id == identity.replica => return Ok((opened, Some(members))),
+                    Decision::Continue => return Ok((self.check_history(opened, &answers).await?, None, answers)),
+                    Decision::Join(id) if id == identity.replica => return Ok((opened, None, answers)),
+                    Decision::Initialize(id, members) if id == identity.replica => {
+                        return Ok((opened, Some(members), answers));
+                    }
                     Decision::Join(id) | Decision::Initialize(id, _) => {
                         break recreate_data_dir(opened, move |data_dir| data_dir.renumber(id)).await?;
                     }
@@ -177,6 +182,9 @@ impl RoleResolver<'_> {
                         tracing::warn!(reason, "REPLICA_REMOVED: this replica moves its data aside and starts empty");
                         let configured = self.settings.replica_id.map(|id| id.0);
                         break recreate_data_dir(opened, move |data_dir| data_dir.start_anew(configured)).await?;
+                    }
+                    Decision::Replaced(reason) => {
+                        return blocking(move || Err(opened.close().mark_as_replaced(&reason).into())).await;
                     }
                     Decision::Duplicated(endpoint) => {
                         return Err(StartError::Duplicated { replica: identity.replica, endpoint });
@@ -226,7 +234,7 @@ impl RoleResolver<'_> {
                     self.report_rollback(&reason, &marker);
                 }
                 is_waiting = true;
-            } else if !is_waiting {
+            } else if !is_waiting || find_successor(&stored.cluster, answers).is_some() {
                 return;
             } else if has_own_leader(&me, stored, answers) {
                 // If the file remains, the next start only waits for a leader again.

@@ -23,6 +23,10 @@ pub struct NodeSettings {
     pub peers: BTreeMap<ReplicaId, String>,
     /// Whether this replica may create a new cluster if it is empty.
     pub may_found: bool,
+    /// The files that show that this machine has run a cluster. While there are any, no new cluster is created with it.
+    pub history_files: Vec<String>,
+    /// Whether this replica's settings require accounts, which makes the other members require them too.
+    pub requires_accounts: bool,
     /// The address on which the peer service listens.
     pub peer_listen: SocketAddr,
     /// The `host:port` at which other replicas reach this replica.
@@ -59,6 +63,8 @@ impl NodeSettings {
             replica_id,
             peers,
             may_found: true,
+            history_files: Vec::new(),
+            requires_accounts: false,
             peer_listen,
             peer_advertise: peer_listen.to_string(),
             client_advertise: String::new(),

@@ -154,6 +154,9 @@ impl Node {
             client: settings.client_advertise.clone(),
             process: rand::random(),
             founds_alone: false,
+            requires_accounts: settings.requires_accounts,
+            replaced_clusters: Vec::new(),
+            history_files: settings.history_files.clone(),
         }));
         let slot = NodeSlot::default();
         let (stop_serving, stopping) = mpsc::channel(1);
@@ -173,7 +176,7 @@ impl Node {
             channels: &channels,
             callers: &callers,
         };
-        let (opened, members) = resolver.find_role(folder).await?;
+        let (opened, members, answers) = resolver.find_role(folder).await?;
 
         let founds_alone = founders.found_alone(opened.folder.identity.replica);
         let me = Arc::new(Introduction { founds_alone, ..Introduction::clone(&me.load()) });
@@ -184,6 +187,7 @@ impl Node {
 
         node.raft().run();
         node.load_members_from_log().await?;
+        node.record_access_settings(&answers);
         *slot.write() = Some(node.clone());
         server.disarm();
 
@@ -309,14 +313,15 @@ async fn build_node(
         Box::pin(async move { ask_quorum(&raft).await })
     });
 
+    let wall_clocks = Arc::new(WallClocks::new(identity.replica));
     let inner = Inner {
-        batcher: Batcher::start(raft.clone(), Arc::clone(&clock), metrics),
+        batcher: Batcher::start(raft.clone(), Arc::clone(&clock), Arc::clone(&wall_clocks), metrics),
         raft,
         shared: opened.shared,
         log: handle,
         purge,
         clock,
-        wall_clocks: WallClocks::new(identity.replica),
+        wall_clocks,
         stalled_ms: AtomicU64::new(0),
         answers,
         leader_link: Arc::new(LeaderLink::new(settings.timing.failover_timeout(), stored_term)),
@@ -331,6 +336,7 @@ async fn build_node(
         quorum_confirmations,
         reads: OnceLock::new(),
         cluster: OnceLock::new(),
+        replaced_clusters: OnceLock::new(),
         relay: Arc::clone(&hooks.relay),
         leadership: watch::Sender::new(Leadership::default()),
         stop: watch::Sender::new(None),

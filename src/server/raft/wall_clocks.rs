@@ -61,7 +61,7 @@ pub struct OddClocks {
 
 /// Tracks the wall clocks of the other replicas and their median.
 #[derive(Debug)]
-pub(super) struct WallClocks {
+pub(crate) struct WallClocks {
     me: ReplicaId,
     process_started_at: Instant,
     others: Mutex<BTreeMap<ReplicaId, (ClockBounds, Instant)>>,
@@ -121,15 +121,22 @@ impl WallClocks {
         self.settled.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the wall-clock time that the replicas agree on, in milliseconds since the Unix epoch. `wall_ms` is this
-    /// replica's own clock reading at the instant `now`. The result is that reading, clamped to the range in which the
-    /// median of the voters' clocks is known to lie.
-    ///
-    /// Returns 0 until the other replicas have been asked, because agents would remember a wrong time for a while.
+    /// Returns the wall-clock time that the replicas agree on, like [`Self::correct`]. Returns 0 until the other
+    /// replicas have been asked, because agents would remember a wrong time for a while.
     pub(super) fn now(&self, wall_ms: u64, now: Instant) -> u64 {
-        if !self.settled.load(Ordering::Relaxed) {
-            return 0;
-        }
+        if self.settled.load(Ordering::Relaxed) { self.correct(wall_ms, now) } else { 0 }
+    }
+
+    /// Returns whether the time `at_ms` has passed according to most voters' clocks. `wall_ms` is this replica's own
+    /// reading at the instant `now`. Returns `None` if only that is known, and it says that the time has passed.
+    pub(super) fn has_passed(&self, at_ms: u64, wall_ms: u64, now: Instant) -> Option<bool> {
+        let Some(median) = *self.median.lock() else { return (wall_ms < at_ms).then_some(false) };
+        Some(self.time_at_process_start(at_ms, now) <= median.low)
+    }
+
+    /// Clamps `wall_ms`, which is this replica's clock reading at the instant `now`, to the range in which the median
+    /// of the voters' clocks is known to lie. Both are in milliseconds since the Unix epoch.
+    pub(super) fn correct(&self, wall_ms: u64, now: Instant) -> u64 {
         let Some(ClockBounds { low, high }) = *self.median.lock() else { return wall_ms };
         let own = self.time_at_process_start(wall_ms, now);
         wall_ms.saturating_add_signed(own.clamp(low, high) - own)
@@ -222,6 +229,26 @@ mod tests {
             OddClocks { by: Duration::from_secs(by.as_secs()), ..odd }
         });
         (ahead, odd)
+    }
+
+    #[test]
+    fn a_time_has_passed_only_if_most_clocks_say_so() {
+        let now = Instant::now();
+        let voters = BTreeSet::from([1, 2, 3]);
+        let has_passed = |own_ms, others: &[u64]| {
+            let clocks = WallClocks::new(1);
+            let now = now.max(clocks.process_started_at);
+            (2..).zip(others).for_each(|(replica, wall_ms)| clocks.record_sample(replica, *wall_ms, now, now));
+            clocks.update_median(&voters, own_ms, now);
+            clocks.has_passed(2 * DAY_MS, own_ms, now)
+        };
+
+        let [before, after] = [DAY_MS, 3 * DAY_MS];
+        assert_eq!(has_passed(after, &[before, before]), Some(false));
+        assert_eq!(has_passed(after, &[before]), Some(false), "one of two clocks is wrong");
+        assert_eq!(has_passed(before, &[after, after]), Some(true));
+        assert_eq!(has_passed(after, &[after]), Some(true));
+        assert_eq!((has_passed(before, &[]), has_passed(after, &[])), (Some(false), None));
     }
 
     #[test]

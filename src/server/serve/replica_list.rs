@@ -23,13 +23,12 @@ static HEADER_NAME: HeaderName = HeaderName::from_static(REPLICAS_HEADER);
 pub(super) struct ReplicaList {
     /// The header's value, or `None` while this replica is not ready, because its list may then be outdated.
     value: Arc<ArcSwapOption<HeaderValue>>,
-    needs_account: bool,
 }
 
 impl ReplicaList {
     /// Creates the list, and keeps it up to date until the replica closes.
     pub(super) fn start(replica: Arc<Replica>) -> Self {
-        let list = Self { value: Arc::default(), needs_account: replica.access.is_required() };
+        let list = Self { value: Arc::default() };
         let value = Arc::clone(&list.value);
         tokio::spawn(replica.closing.clone().run_until_cancelled_owned(async move {
             let mut ticks = ticks::aligned_interval(HEALTH_UPDATE_INTERVAL);
@@ -41,11 +40,11 @@ impl ReplicaList {
         list
     }
 
-    /// Adds the header that lists the replicas to a response. If accounts are required, anonymous callers do not get
-    /// it.
+    /// Adds the header that lists the replicas to a response. A caller that lacks the account it needs does not
+    /// get it.
     pub(super) fn add_to(&self, mut response: Response<Body>) -> Response<Body> {
         if let Some(value) = &*self.value.load()
-            && (!self.needs_account || access::caller().has_name())
+            && (access::caller().is_trusted() || access::caller().has_name())
         {
             response.headers_mut().insert(&HEADER_NAME, HeaderValue::clone(value));
         }

@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 
 use remuda_registry::account::{Account, Role, Scope};
 use remuda_registry::command::NewAccount;
+use remuda_registry::limits::{ACCOUNT_REMOVED_REASON, REVOCATIONS_LEVEL};
+use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, Table};
 use remuda_registry::{AccountId, Command, Outcome, Request as Proposal, Revision};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::account::{account_to_proto, create_account_from_proto, enrol_agent_from_proto};
 use remuda_wire::{name, reasons, v1};
-use tonic::Response;
+use tonic::{Code, Response};
 
 use super::call::calls;
 use super::middleware::Deadline;
@@ -131,9 +133,16 @@ impl AccessService {
         Ok(v1::ListAccountsResponse { header, accounts, next_page_token: self.replica.pages.next_token(&page, last) })
     }
 
-    async fn remove_account(&self, request: &v1::RemoveAccountRequest, deadline: Instant) -> Result<Revision, Failure> {
+    async fn remove_account(
+        &self,
+        request: v1::RemoveAccountRequest,
+        deadline: Instant,
+    ) -> Result<v1::RemoveAccountResponse, Failure> {
         let mut violations = Violations::default();
         let account = violations.take("name", name::account(&request.name));
+        let is_agent = account.as_ref().is_some_and(|account| account.agent().is_some());
+        violations.require(!(request.keep_jobs && request.stop_jobs), "keep_jobs", "must not be set with stop_jobs");
+        violations.require(!(request.keep_jobs && is_agent), "keep_jobs", "must not be set for an agent");
         let account = violations.finish(account)?;
         // Only an admin of all pools can remove accounts, so forbidding self-removal ensures that one such admin
         // remains.
@@ -141,7 +150,44 @@ impl AccessService {
             let message = format!("account {account} cannot remove itself");
             return Err(Failure::new(reasons::OWN_ACCOUNT, message).with("account", account));
         }
-        self.propose_account_change(Command::RemoveAccount { account }, deadline).await
+
+        self.replica.prepare_read(About::None, None, deadline).await?;
+        let (jobs, level) =
+            self.replica.node.read(|state| (state.jobs_of_account(&account).len() as u64, state.feature_level()));
+        let revision = if request.keep_jobs {
+            self.propose_account_change(Command::RemoveAccount { account }, deadline).await?
+        } else if level >= REVOCATIONS_LEVEL {
+            let command = Command::RevokeAccount { account, stops_jobs: request.stop_jobs, actor: Arc::default() };
+            self.propose_account_change(command, deadline).await?
+        } else if jobs > 0 && !request.stop_jobs {
+            return Err(Refusal::AccountHasJobs { account, jobs }.into());
+        } else {
+            self.remove_and_stop_jobs(&account, deadline).await?
+        };
+        Ok(v1::RemoveAccountResponse { header: Some(self.replica.header(revision, false)), jobs: Some(jobs) })
+    }
+
+    /// Removes an account and then stops its jobs, in a cluster whose feature level cannot do both in one command.
+    async fn remove_and_stop_jobs(&self, account: &AccountId, deadline: Instant) -> Result<Revision, Failure> {
+        let removed = self.propose_account_change(Command::RemoveAccount { account: account.clone() }, deadline).await;
+        self.replica.prepare_read(About::None, None, deadline).await?;
+        let jobs = self.replica.node.read(|state| state.jobs_of_account(account));
+        // An earlier attempt may have removed the account, and left its jobs.
+        let mut revision = match removed {
+            Err(failure) if failure.reason == reasons::ACCOUNT_NOT_FOUND && !jobs.is_empty() => Revision::default(),
+            removed => removed?,
+        };
+
+        for job in jobs {
+            let stop = Command::StopJob { job, actor: Arc::default(), reason: ACCOUNT_REMOVED_REASON.into() };
+            match self.replica.propose(Proposal::unmarked(stop), deadline).await {
+                Ok(done) => revision = done.revision,
+                // The job has ended meanwhile.
+                Err(failure) if matches!(failure.reason.code, Code::FailedPrecondition | Code::NotFound) => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(revision)
     }
 }
 
@@ -162,11 +208,6 @@ impl v1::access_service_server::AccessService for AccessService {
     calls!(AccessService, |service, request, deadline| {
         list_accounts(ListAccountsRequest) -> ListAccountsResponse = service.list_accounts(request, deadline);
         enrol_agent(EnrolAgentRequest) -> EnrolAgentResponse = service.enroll_agent(&request, deadline);
-    });
-    method!(AccessService, remove_account, v1::RemoveAccountRequest, v1::RemoveAccountResponse, |service, request| {
-        let deadline = Deadline::of(&request, Duration::ZERO);
-        let removed = service.remove_account(request.get_ref(), deadline).await;
-        let header = |revision| v1::RemoveAccountResponse { header: Some(service.replica.header(revision, false)) };
-        service.replica.respond(removed.map(header))
+        remove_account(RemoveAccountRequest) -> RemoveAccountResponse = service.remove_account(request, deadline);
     });
 }

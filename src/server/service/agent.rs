@@ -11,12 +11,15 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_registry::command::{OpenSession, WorkerPresence};
-use remuda_registry::limits::IDLE_HEALTH_LEVEL;
-use remuda_registry::worker::{Verdict, WorkerState};
-use remuda_registry::{AgentId, Command, Outcome, Request as Proposal, Revision, SessionId};
+use remuda_registry::limits::{IDLE_HEALTH_LEVEL, REVOCATIONS_LEVEL};
+use remuda_registry::outcome::SessionOpened;
+use remuda_registry::worker::{Obligation, Verdict, WorkerState};
+use remuda_registry::{
+    AccountId, AgentId, Command, Outcome, Request as Proposal, Revision, SessionId, Token, WorkerId,
+};
 use remuda_wire::convert::agent::{
     Heartbeat, cleaning_report_from_proto, heartbeat_from_proto, open_session_from_proto, parse_agent_id,
-    registration_to_proto, session_details_from_proto,
+    registration_to_proto, session_details_from_proto, stored_obligations_from_proto,
 };
 use remuda_wire::convert::event::format_verdict;
 use remuda_wire::convert::{Violations, duration};
@@ -69,6 +72,13 @@ impl AgentService {
             check_agent_release(&request.version, [&open.capabilities, &open.missing_capabilities])?;
         }
         let others = self.remove_unauthorized_workers(&mut open);
+        self.keep_labels_of_leaving_workers(&request, &mut open);
+        let lost_obligations = self.replica.node.read(|state| {
+            let is_supported = state.feature_level() >= REVOCATIONS_LEVEL;
+            stored_obligations_from_proto(&request, |session| {
+                is_supported && state.is_epoch_from_before_restore(Token(session))
+            })
+        })?;
 
         let authorized: BTreeSet<_> = open.workers.iter().map(|presence| &presence.worker).collect();
         details.retain(|id, _| authorized.contains(id));
@@ -80,17 +90,21 @@ impl AgentService {
             self.replica.check_disk()?;
         }
 
+        let account = AccountId::of_agent(&open.agent);
         let command = if details.is_empty() {
             Command::OpenSession(Box::new(open))
         } else {
             Command::OpenSessionWithDetails(Box::new(open), details)
         };
-        let done = self.replica.propose(Proposal::unmarked(command), deadline).await?;
+        let done = self.replica.propose(Proposal::unmarked(command), deadline).await;
+        let done =
+            done.map_err(|failure| self.replica.node.read(|state| access::mark_if_removed(failure, state, &account)))?;
         let Outcome::SessionOpened(opened) = &done.outcome else { return Err(Failure::unexpected(&done.outcome)) };
 
         // For a retry, report the earlier revision at which the session was opened, since the agent waits for that
-        // revision.
-        let header = Some(self.replica.header(opened.revision, false));
+        // revision. It must not receive an assignment from before its workers have their obligations back.
+        let restored = self.restore_obligations(opened, lost_obligations, deadline).await?;
+        let header = Some(self.replica.header(restored.unwrap_or(opened.revision), false));
         Ok(v1::OpenSessionResponse {
             header,
             session: opened.session.0,
@@ -99,6 +113,44 @@ impl AgentService {
             departures: true,
             resources: true,
         })
+    }
+
+    /// Gives the workers that have left an agent's settings the labels and annotations that they already have.
+    fn keep_labels_of_leaving_workers(&self, request: &v1::OpenSessionRequest, open: &mut OpenSession) {
+        let leaving = request.workers.iter().filter(|worker| worker.leaving);
+        let leaving: BTreeSet<_> = leaving.filter_map(|worker| name::worker(&worker.name).ok()).collect();
+        for presence in open.workers.iter_mut().filter(|presence| leaving.contains(&presence.worker)) {
+            self.replica.node.read(|state| {
+                if let Some(worker) = state.worker(&presence.worker) {
+                    presence.labels = (**state.labels(worker)).clone();
+                    presence.annotations = (*worker.annotations).clone();
+                }
+            });
+        }
+    }
+
+    /// Proposes the obligations that a restore has lost, for the workers that the new session has registered. Returns
+    /// the revision at which all are in force, or `None` if there are none.
+    async fn restore_obligations(
+        &self,
+        opened: &SessionOpened,
+        mut lost: Vec<(WorkerId, Vec<Obligation>)>,
+        deadline: Instant,
+    ) -> Result<Option<Revision>, Failure> {
+        lost.retain(|(id, _)| opened.workers.iter().any(|worker| worker.worker == *id && worker.result.is_ok()));
+        if lost.is_empty() {
+            return Ok(None);
+        }
+
+        let session = opened.session;
+        let commands = lost.into_iter().map(|(worker, obligations)| {
+            Proposal::unmarked(Command::RestoreObligations { worker, session, obligations })
+        });
+        let mut revision = None;
+        for result in self.replica.propose_all(commands.collect(), deadline).await {
+            revision = revision.max(Some(result?.revision));
+        }
+        Ok(revision)
     }
 
     /// Removes from an agent's request to open a session (`open`) the workers in pools that the agent's account may not

@@ -53,9 +53,11 @@ pub(super) async fn stream_backup(
     transfers: &BackupTransferLimit,
     deadline: Instant,
 ) -> Result<BoxStream<'static, Message>, Failure> {
-    replica.check_disk()?;
+    if replica.node.disk_is_low() {
+        return Err(Failure::new(reasons::DISK_LOW, "this replica has too little free disk space"));
+    }
     let transfer = transfers.begin()?;
-    replica.node.read_index(deadline).await?;
+    replica.node.prepare_backup(deadline).await?;
     // Check access after catching up, when this replica knows of every account that was removed before the call.
     access::check(&replica.node, About::None)?;
     let (sender, messages) = mpsc::channel(BUFFERED_MESSAGES);

@@ -316,8 +316,11 @@ async fn find_active_visit(
     let (worker, epoch) = found.finish(lease)?;
     replica.prepare_read(About::Worker(&worker), None, deadline).await?;
     let node = &replica.node;
-    let (visit, shown) =
-        node.read(|state| (state.visit((&worker, epoch), &secret, node.log_time(state)).cloned(), state.revision()));
+    let (visit, shown) = node.read(|state| {
+        let visit = state.visit((&worker, epoch), &secret, node.log_time(state));
+        let has_expired = |account| state.account(account).and_then(|row| node.has_expired(row)) == Some(true);
+        (visit.filter(|visit| !has_expired(&visit.visitor.account)).cloned(), state.revision())
+    });
     Ok((worker, visit.ok_or_else(visit_ended_error)?, shown))
 }
 

@@ -73,7 +73,7 @@ pub(crate) struct CallMiddleware<S> {
 pub(crate) struct Party {
     /// The origin of the connection.
     pub origin: Origin,
-    /// The connection's entry in the list of unauthenticated connections, if accounts are required.
+    /// The connection's entry in the list of unauthenticated connections, if its caller needs an account.
     pub newcomer: Option<Newcomer>,
     /// The number of calls in flight on the connection.
     open_calls: AtomicUsize,

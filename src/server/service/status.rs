@@ -37,7 +37,8 @@ pub(super) async fn complete_view(replica: &Replica) -> v1::GetClusterStatusResp
 
     match from_leader {
         Some(Ok(peer::AdministerResponse { reply: Some(Reply::Status(status)) })) => {
-            v1::GetClusterStatusResponse { header: own.header, version: own.version, leaders: own.leaders, ..status }
+            let v1::GetClusterStatusResponse { header, version, leaders, access, .. } = own;
+            v1::GetClusterStatusResponse { header, version, leaders, access, ..status }
         }
         _ => own,
     }
@@ -77,6 +78,7 @@ pub(super) async fn own_view(replica: &Replica) -> v1::GetClusterStatusResponse 
             disk_free_bytes: host.disk_free_bytes,
             disk_total_bytes: host.disk_total_bytes,
             last_backup_at: timestamp(host.last_backup_unix_ms),
+            backs_up_to_another_disk: host.backups.is_some_and(|backups| backups.on_another_disk),
             processor_time: cpu_time_to_proto(host.processor_us),
         }
     });
@@ -88,6 +90,7 @@ pub(super) async fn own_view(replica: &Replica) -> v1::GetClusterStatusResponse 
         leader_id: leadership.leader.map_or(0, |leader| leader.id.0),
         feature_level: node.read(|state| state.feature_level()),
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        access: replica.access.mode().into(),
         checks: checks(&facts).into_iter().map(check_to_proto).collect(),
         waiting: facts.waiting.into_iter().flatten().map(waiting_replica_to_proto).collect(),
         leaders: replica.health.leaders.all().into_iter().map(leader_term_to_proto).collect(),

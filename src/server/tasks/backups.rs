@@ -8,6 +8,9 @@
 //! and the modification time is that of the last state change. A partitioned replica has nothing new to write, so its
 //! files never look newer than those of the other replicas. The archive format is in `raft/state/archive.rs`.
 //!
+//! A replica also writes a backup soon after an account has been removed or an invite used, because an earlier one
+//! would give that access back. Its name ends in `.access.tar`, and it replaces only the previous one of that kind.
+//!
 //! # Invariants
 //! * A file that ends in `.tar` is complete.
 //! * A replica deletes only files that it wrote for its own cluster. Another cluster may share the directory and have a
@@ -23,7 +26,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use remuda_daemon::hidden;
+use remuda_daemon::{files, hidden};
+use remuda_registry::State;
 use rustix::fs::{Access, access};
 use tokio_util::sync::CancellationToken;
 
@@ -33,6 +37,7 @@ use crate::raft::state::SnapshotDir;
 use crate::raft::state::archive::{self, Archive};
 use crate::raft::state::manifest::CHUNK_BYTES;
 use crate::util::incremental_sync::IncrementalSyncFile;
+use crate::util::ticks;
 
 /// The delay before retrying a failed backup, for example after a missing mount.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -42,10 +47,20 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts to catch up with the leader.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The interval at which a replica checks for revoked access, and for backups that must give way on its data disk.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How many times as long as a backup for revoked access has taken the next one waits. This bounds their share of the
+/// disk's time while hosts keep joining.
+const ACCESS_PAUSE_FACTOR: u32 = 20;
+/// The free space that the backups in the data directory must leave, as a multiple of the disk reserve.
+const HEADROOM_FACTOR: u64 = 2;
+
 /// The file name prefix of all scheduled backups.
 const FILE_NAME_PREFIX: &str = "replica-";
 /// The file name suffix of a complete backup.
 const FINISHED_SUFFIX: &str = ".tar";
+/// The file name suffix of a complete backup that was written because access had been revoked.
+const ACCESS_SUFFIX: &str = ".access.tar";
 /// The file name suffix of a backup that is still being written.
 const PARTIAL_SUFFIX: &str = ".partial";
 /// The number of characters of the cluster id that appear in file names.
@@ -59,6 +74,8 @@ pub struct Backups {
     directory: BackupDirectory,
     every: Duration,
     standing: Mutex<Standing>,
+    /// Held while a backup is written or deleted.
+    writing: tokio::sync::Mutex<()>,
 }
 
 /// The status of a replica's scheduled backups.
@@ -68,6 +85,8 @@ pub(crate) struct Standing {
     pub exists: bool,
     /// The error of the last backup attempt, or empty if it succeeded.
     pub problem: String,
+    /// True if the backup directory was last seen on another file system than the replica's data.
+    pub is_on_another_disk: bool,
     /// The age of the newest backup at the instant `at`, or zero if there was none. It is tracked this way because the
     /// wall clock can jump.
     age: Duration,
@@ -75,6 +94,17 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
+    /// Returns the status of a replica that has no backup yet.
+    fn none() -> Self {
+        Self {
+            exists: false,
+            problem: String::new(),
+            is_on_another_disk: false,
+            age: Duration::ZERO,
+            at: Instant::now(),
+        }
+    }
+
     /// Returns the time since the newest backup was last up to date, or since startup if there is no backup.
     pub(crate) fn age(&self) -> Duration {
         self.age.saturating_add(self.at.elapsed())
@@ -87,20 +117,23 @@ impl Standing {
 }
 
 impl Backups {
-    /// Creates the backup task from the settings. Returns `None` if `backup.dir` is not set.
-    pub(crate) fn new(node: &Node, settings: &ServerConfig) -> Option<Arc<Self>> {
-        let path = settings.backup.dir.clone()?;
-        let keep = settings.backup.keep;
-        let reserve = settings.storage.disk_reserve_bytes;
-        let writer = settings.peer_endpoint().replace(':', "-");
-        let directory = BackupDirectory { path, writer, keep, reserve, data_dir: settings.data_dir.clone() };
-        let standing = Standing { exists: false, problem: String::new(), age: Duration::ZERO, at: Instant::now() };
-        Some(Arc::new(Self {
+    /// Creates the backup task from the settings.
+    pub(crate) fn new(node: &Node, settings: &ServerConfig) -> Arc<Self> {
+        let directory = BackupDirectory {
+            path: settings.backup_dir(),
+            is_default: settings.backup.dir.is_none(),
+            writer: settings.peer_endpoint().replace(':', "-"),
+            keep: settings.backup.keep,
+            reserve: settings.storage.disk_reserve_bytes,
+            data_dir: settings.data_dir.clone(),
+        };
+        Arc::new(Self {
             node: node.clone(),
             directory,
             every: Duration::from_secs(settings.backup.every_minutes * 60),
-            standing: Mutex::new(standing),
-        }))
+            standing: Mutex::new(Standing::none()),
+            writing: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Returns the interval between backups.
@@ -117,13 +150,15 @@ impl Backups {
     pub(crate) async fn run(self: Arc<Self>, closing: CancellationToken) {
         tokio::select! {
             () = self.write_on_schedule() => {}
+            () = self.write_after_revocations() => {}
+            () = self.give_way_to_data() => {}
             () = closing.cancelled() => {}
         }
     }
 
     async fn write_on_schedule(&self) {
         // If this fails, the first backup is due immediately and will report the error.
-        if let Ok(Some(newest)) = self.newest().await {
+        if let Ok(Some(newest)) = self.newest(FINISHED_SUFFIX).await {
             self.record_success(newest.age(), Instant::now());
         }
 
@@ -151,10 +186,69 @@ impl Backups {
         }
     }
 
+    async fn write_after_revocations(&self) {
+        let mut covered = 0;
+        let mut ticks = ticks::aligned_interval(POLL_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let revoked = self.node.read(State::last_revocation).map_or(0, |revision| revision.0);
+            if revoked <= covered {
+                continue;
+            }
+
+            let begun = Instant::now();
+            match self.write_unless_covered(revoked).await {
+                Ok(revision) => {
+                    covered = revision;
+                    tokio::time::sleep(begun.elapsed() * ACCESS_PAUSE_FACTOR).await;
+                }
+                Err(error) => {
+                    self.record_failure(&error);
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    /// Writes a backup unless one includes the revision `revoked`. Returns the revision of the newest backup.
+    async fn write_unless_covered(&self, revoked: u64) -> io::Result<u64> {
+        let _writing = self.writing.lock().await;
+        let mut newest = self.newest(FINISHED_SUFFIX).await?.max(self.newest(ACCESS_SUFFIX).await?);
+        if newest.as_ref().is_none_or(|newest| newest.revision < revoked) {
+            let path = self.write_now(ACCESS_SUFFIX).await?;
+            tracing::info!(path = %path.display(), "wrote a backup, because access was revoked");
+            self.standing.lock().problem.clear();
+            newest = self.newest(ACCESS_SUFFIX).await?;
+        }
+        Ok(newest.map_or(0, |newest| newest.revision))
+    }
+
+    /// Deletes old backups from the data directory whenever its disk runs short of space.
+    async fn give_way_to_data(&self) {
+        let mut ticks = ticks::aligned_interval(POLL_INTERVAL);
+        while self.directory.is_default {
+            ticks.tick().await;
+            let _writing = self.writing.lock().await;
+            let cluster = self.node.cluster_id();
+            // The next backup reports any problem with the directory.
+            let _ = self.in_directory(move |directory| directory.make_room(&cluster, 0)).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Runs `work` on a thread that may block on the backup directory.
+    async fn in_directory<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&BackupDirectory) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let directory = self.directory.clone();
+        tokio::task::spawn_blocking(move || work(&directory)).await.map_err(io::Error::other)?
+    }
+
     /// Waits until this replica has applied everything that was committed before the call. Returns `false` on timeout.
     async fn catch_up_with_leader(&self, timeout: Duration) -> bool {
         let caught_up = async {
-            while self.node.read_index(Instant::now() + CATCH_UP_TIMEOUT).await.is_err() {
+            while self.node.prepare_backup(Instant::now() + CATCH_UP_TIMEOUT).await.is_err() {
                 tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
             }
         };
@@ -162,7 +256,8 @@ impl Backups {
     }
 
     fn record_success(&self, age: Duration, at: Instant) {
-        *self.standing.lock() = Standing { exists: true, problem: String::new(), age, at };
+        let mut standing = self.standing.lock();
+        *standing = Standing { exists: true, problem: String::new(), age, at, ..*standing };
     }
 
     fn record_failure(&self, error: &io::Error) {
@@ -171,36 +266,45 @@ impl Backups {
         self.standing.lock().problem = error.to_string();
     }
 
-    async fn newest(&self) -> io::Result<Option<BackupFile>> {
-        let directory = self.directory.clone();
+    /// Returns this replica's newest backup whose name ends in `suffix`.
+    async fn newest(&self, suffix: &'static str) -> io::Result<Option<BackupFile>> {
         let cluster = self.node.cluster_id();
-        let found = tokio::task::spawn_blocking(move || {
+        let found = self.in_directory(move |directory| {
+            if directory.is_default {
+                files::make_private_folder(&directory.path)?;
+            }
             // This records the mount at startup, although the next backup may not be due for a long time.
-            mount::check_still_mounted(&directory.path, &directory.data_dir)?;
-            directory.list_files(&cluster, FINISHED_SUFFIX)
+            let is_on_another_disk = mount::check_still_mounted(&directory.path, &directory.data_dir)?;
+            Ok((is_on_another_disk, directory.list_files(&cluster, suffix)?.pop()))
         });
-        Ok(found.await.map_err(io::Error::other)??.pop())
+
+        let (is_on_another_disk, newest) = found.await?;
+        self.standing.lock().is_on_another_disk = is_on_another_disk;
+        Ok(newest)
     }
 
     /// Writes a backup and returns its path, or `None` if the newest backup is already up to date.
     /// `is_caught_up` says whether this replica has all committed entries.
     async fn write(&self, is_caught_up: bool) -> io::Result<Option<PathBuf>> {
+        let _writing = self.writing.lock().await;
         let applied = self.node.applied().borrow().revision.0;
-        if let Some(newest) = self.newest().await? {
+        if let Some(newest) = self.newest(FINISHED_SUFFIX).await? {
             let is_current = tokio::task::spawn_blocking(move || newest.is_current(applied, is_caught_up));
             if is_current.await.map_err(io::Error::other)?? {
                 return Ok(None);
             }
         }
+        self.write_now(FINISHED_SUFFIX).await.map(Some)
+    }
 
+    /// Writes a backup of this replica's current state, with a name that ends in `suffix`.
+    async fn write_now(&self, suffix: &'static str) -> io::Result<PathBuf> {
         if self.node.disk_is_low() {
             return Err(io::Error::other("this replica has too little free disk space"));
         }
         let changed = UNIX_EPOCH + Duration::from_millis(self.node.read(|state| state.group().wall_ms));
         let snapshot = self.node.take_snapshot().await?;
-        let directory = self.directory.clone();
-        let written = tokio::task::spawn_blocking(move || directory.write(&snapshot, changed));
-        written.await.map_err(io::Error::other)?.map(Some)
+        self.in_directory(move |directory| directory.write_as(suffix, &snapshot, changed)).await
     }
 }
 
@@ -211,11 +315,13 @@ fn time_until_next_backup(standing: &Standing, every: Duration) -> Duration {
     if standing.exists { every.saturating_sub(standing.age()) } else { Duration::ZERO }
 }
 
-/// The directory that holds the backups. It may be a mount point, so it is never created: without the mount, backups
-/// would fill another disk.
+/// The directory that holds the backups. One that the operator has chosen may be a mount point, so it is never created:
+/// without the mount, backups would fill another disk.
 #[derive(Debug, Clone)]
 struct BackupDirectory {
     path: PathBuf,
+    /// Whether this is the replica's own directory in `data_dir`, whose backups give way to the data.
+    is_default: bool,
     /// This replica's address as it appears in file names. The replica id is not used, because it changes after a disk
     /// loss and the older files would then never be deleted.
     writer: String,
@@ -287,23 +393,24 @@ impl BackupDirectory {
         (archive.manifest().cluster == cluster).then_some(archive.manifest().revision)
     }
 
-    /// Writes `snapshot` to a backup file and returns its path. Then deletes the oldest backups, so that at most
-    /// `self.keep` remain. `changed` is the time of the snapshot's last state change, and becomes the file's
+    /// Writes `snapshot` to a backup file whose name ends in `suffix`, and returns its path. Then deletes the oldest
+    /// backups of that kind. `changed` is the time of the snapshot's last state change, and becomes the file's
     /// modification time.
-    fn write(&self, snapshot: &SnapshotDir, changed: SystemTime) -> io::Result<PathBuf> {
+    fn write_as(&self, suffix: &str, snapshot: &SnapshotDir, changed: SystemTime) -> io::Result<PathBuf> {
         let cluster = &snapshot.manifest().cluster;
         let revision = snapshot.manifest().revision;
         // Remove partial files left by a crash.
         self.list_files(cluster, PARTIAL_SUFFIX)?.iter().try_for_each(|left| fs::remove_file(&left.path))?;
         mount::check_still_mounted(&self.path, &self.data_dir)?;
+        self.make_room(cluster, snapshot.manifest().files.iter().map(|file| file.length).sum())?;
         if self.check_free_space(snapshot).is_err() {
             // The operator may have lowered `backup.keep` to make room.
-            self.delete_oldest(cluster)?;
+            self.delete_oldest(cluster, FINISHED_SUFFIX)?;
             self.check_free_space(snapshot)?;
         }
 
         let name = format!("{FILE_NAME_PREFIX}{}-{revision:012}-{}", short_cluster_id(cluster), self.writer);
-        let path = self.path.join(format!("{name}{FINISHED_SUFFIX}"));
+        let path = self.path.join(format!("{name}{suffix}"));
         let partial = self.path.join(format!("{name}{PARTIAL_SUFFIX}"));
         if let Err(error) = write_synced(snapshot, &partial) {
             // The partial file may have filled the disk. If removing it fails, the next attempt tries again.
@@ -314,15 +421,37 @@ impl BackupDirectory {
         let _ = File::open(&partial).and_then(|file| file.set_modified(changed));
         fs::rename(&partial, &path)?;
         File::open(&self.path)?.sync_all()?;
-        self.delete_oldest(cluster)?;
+        self.delete_oldest(cluster, suffix)?;
         Ok(path)
     }
 
-    /// Deletes the oldest backups, so that at most `self.keep` remain.
-    fn delete_oldest(&self, cluster: &str) -> io::Result<()> {
-        let all = self.list_files(cluster, FINISHED_SUFFIX)?;
-        let too_many = all.len().saturating_sub(self.keep);
+    /// Deletes the oldest backups whose names end in `suffix`. Of the scheduled ones `self.keep` remain, and of the
+    /// others one.
+    fn delete_oldest(&self, cluster: &str, suffix: &str) -> io::Result<()> {
+        let all = self.list_files(cluster, suffix)?;
+        let too_many = all.len().saturating_sub(if suffix == FINISHED_SUFFIX { self.keep } else { 1 });
         all.iter().take(too_many).try_for_each(|old| fs::remove_file(&old.path))
+    }
+
+    /// Deletes the oldest scheduled backups from the default directory until `bytes` can be written without coming
+    /// near the disk reserve. The newest one always remains.
+    fn make_room(&self, cluster: &str, bytes: u64) -> io::Result<()> {
+        let needed = self.reserve.saturating_mul(HEADROOM_FACTOR).saturating_add(bytes);
+        let is_short = || rustix::fs::statvfs(&self.path).map(|it| it.f_bavail.saturating_mul(it.f_frsize) < needed);
+        if !self.is_default || !is_short()? {
+            return Ok(());
+        }
+
+        let mut old = self.list_files(cluster, FINISHED_SUFFIX)?;
+        old.pop();
+        for backup in old {
+            tracing::warn!(path = %backup.path.display(), "deleting a backup, because disk space is short");
+            fs::remove_file(&backup.path)?;
+            if !is_short()? {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Fails if writing the snapshot would leave less free space than this directory's `reserve`.
@@ -361,7 +490,20 @@ mod tests {
 
     /// Returns a backup directory for the replica at `r:1`.
     fn directory(path: &Path) -> BackupDirectory {
-        BackupDirectory { path: path.to_owned(), writer: "r-1".into(), keep: 2, reserve: 0, data_dir: path.to_owned() }
+        BackupDirectory {
+            path: path.to_owned(),
+            is_default: false,
+            writer: "r-1".into(),
+            keep: 2,
+            reserve: 0,
+            data_dir: path.to_owned(),
+        }
+    }
+
+    impl BackupDirectory {
+        fn write(&self, snapshot: &SnapshotDir, changed: SystemTime) -> io::Result<PathBuf> {
+            self.write_as(FINISHED_SUFFIX, snapshot, changed)
+        }
     }
 
     /// Creates a snapshot of `cluster` at `revision`.
@@ -471,6 +613,34 @@ mod tests {
     }
 
     #[test]
+    fn backups_for_revoked_access_replace_only_each_other() {
+        let [state, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let directory = directory(target.path());
+        for revision in 1..=7 {
+            let suffix = if [1, 2, 7].contains(&revision) { FINISHED_SUFFIX } else { ACCESS_SUFFIX };
+            directory.write_as(suffix, &snapshot(state.path(), CLUSTER, revision), UNIX_EPOCH).unwrap();
+        }
+        let kept =
+            ["2-r-1.tar", "6-r-1.access.tar", "7-r-1.tar"].map(|end| format!("replica-a70a0d61-00000000000{end}"));
+        assert_eq!(names(target.path()), kept);
+    }
+
+    #[test]
+    fn only_the_default_directory_gives_way_and_it_keeps_the_newest_backup() {
+        let [state, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let roomy = BackupDirectory { keep: 9, is_default: true, ..directory(target.path()) };
+        for revision in 1..=3 {
+            roomy.write(&snapshot(state.path(), CLUSTER, revision), UNIX_EPOCH).unwrap();
+        }
+
+        let short = BackupDirectory { reserve: u64::MAX, ..roomy };
+        BackupDirectory { is_default: false, ..short.clone() }.make_room(CLUSTER, 0).unwrap();
+        assert_eq!(names(target.path()).len(), 3);
+        short.make_room(CLUSTER, 0).unwrap();
+        assert_eq!(names(target.path()), ["replica-a70a0d61-000000000003-r-1.tar"]);
+    }
+
+    #[test]
     fn legacy_backups_are_identified_by_their_manifest() {
         let state = tempfile::tempdir().unwrap();
         let target = tempfile::tempdir().unwrap();
@@ -534,7 +704,7 @@ mod tests {
     #[test]
     fn backup_interval_is_jittered() {
         let hour = Duration::from_secs(3_600);
-        let none = Standing { exists: false, problem: String::new(), age: Duration::ZERO, at: Instant::now() };
+        let none = Standing::none();
         assert_eq!(time_until_next_backup(&none, hour), Duration::ZERO);
         let some = Standing { exists: true, ..none };
         let found: std::collections::BTreeSet<_> = (0..3).map(|_| time_until_next_backup(&some, hour)).collect();
@@ -549,7 +719,7 @@ mod tests {
     #[test]
     fn backup_age_keeps_increasing() {
         let hour = Duration::from_secs(3_600);
-        let standing = Standing { exists: true, problem: String::new(), age: hour, at: Instant::now() };
+        let standing = Standing { exists: true, age: hour, ..Standing::none() };
         assert!(standing.age() >= hour && standing.newest().unwrap() <= SystemTime::now() - hour);
         assert_eq!(Standing { exists: false, ..standing }.newest(), None);
     }

@@ -69,8 +69,8 @@ pub(crate) fn start(node: &Node, data_dir: PathBuf, reserve: u64) -> io::Result<
     thread::Builder::new().name("guard".to_owned()).spawn(body)
 }
 
-/// Checks for deleted files until the returned sender is dropped. The checks have their own thread, because a stalled
-/// disk blocks them.
+/// Checks for deleted files, and renews the space that is reserved for a start, until the returned sender is dropped.
+/// This has its own thread, because a stalled disk blocks it.
 fn start_file_checks(node: &Node) -> io::Result<mpsc::Sender<()>> {
     let files = node.required_files();
     let node = node.downgrade();
@@ -81,6 +81,7 @@ fn start_file_checks(node: &Node) -> io::Result<mpsc::Sender<()>> {
             && let Some(node) = node.upgrade().filter(|node| !node.is_stopping())
         {
             node.check_files(&files);
+            node.reserve_disk_space();
         }
     })?;
     Ok(sender)
@@ -227,7 +228,7 @@ fn check_disk_space(node: &Node, data_dir: &std::path::Path, reserve: u64, disk:
     let now_low = if low { free < reserve.saturating_add(reserve / LOW_DISK_RECOVERY_DIVISOR) } else { free < reserve };
     if now_low != low {
         let message = if now_low {
-            "disk space is low: this replica refuses to lease workers or register new ones"
+            "disk space is low: no workers are leased or registered unless another replica has room"
         } else {
             "there is enough disk space again"
         };

@@ -5,6 +5,7 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -174,16 +175,19 @@ async fn handshake_or_divert(
 }
 
 async fn handshake(acceptor: Acceptor, stream: TcpStream, slot: Arc<Slot>) -> io::Result<BoundedConnection> {
+    let addresses = (stream.peer_addr()?, stream.local_addr()?);
     let connection = tokio::select! {
         connection = acceptor.take(stream) => connection?,
         error = poll_fn(|cx| slot.poll_evicted(cx)) => return Err(error),
     };
-    Ok(BoundedConnection { connection, slot })
+    Ok(BoundedConnection { connection, addresses, slot })
 }
 
 /// A connection whose reads and writes fail once its listener has evicted it.
 pub(crate) struct BoundedConnection {
     connection: Connection,
+    /// The caller's address, and the one to which it has connected.
+    pub(crate) addresses: (SocketAddr, SocketAddr),
     slot: Arc<Slot>,
 }
 

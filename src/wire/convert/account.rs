@@ -124,7 +124,7 @@ fn role_to_proto(role: Role) -> v1::Role {
 }
 
 /// Converts an account and its team to protobuf. `now` and `wall_ms` are the current time on the cluster's replicated
-/// clock and on the wall clock, and are used to convert the account's expiry to wall-clock time.
+/// clock and on the wall clock, and are used to convert the expiry of an agent's account to wall-clock time.
 pub fn account_to_proto(id: &AccountId, (account, team): (&Account, &str), now: LogTime, wall_ms: u64) -> v1::Account {
     // Expired accounts are listed too, so `at` may be earlier than `now`.
     let wall = |at: LogTime| (wall_ms + at.since(now).0).saturating_sub(now.since(at).0);
@@ -132,7 +132,7 @@ pub fn account_to_proto(id: &AccountId, (account, team): (&Account, &str), now: 
         name: id.to_string(),
         role: role_to_proto(account.role).into(),
         pools: account.pools.0.iter().map(ToString::to_string).collect(),
-        expires_at: account.expires_at.and_then(|at| timestamp(wall(at))),
+        expires_at: account.expires_wall_ms().or(account.expires_at.map(wall)).and_then(timestamp),
         uses: account.uses,
         created_by: account.actor.to_string(),
         created_at: timestamp(account.made.wall_ms),
@@ -205,6 +205,8 @@ mod tests {
         let shown = |account: &Account| {
             account_to_proto(&"ci".into(), (account, ""), LogTime(5_000), 100_000).expires_at.map(|at| at.seconds)
         };
+        assert_eq!(shown(&account), Some(9), "a token expires when its lifetime has passed since its creation");
+        account.role = Role::Agent;
         assert_eq!(shown(&account), Some(104));
         account.expires_at = Some(LogTime(1_000));
         assert_eq!(shown(&account), Some(96), "it has expired");

@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::obligation::{obligation_from_proto, obligation_to_proto};
 use remuda_registry::agent::Agent;
 use remuda_registry::command::{JobPresence, OpenSession, RunProgress, SessionDetails, WorkerDetails, WorkerPresence};
+use remuda_registry::limits::OBLIGATIONS_PER_WORKER_MAX;
 use remuda_registry::limits::{ID_BYTES_MAX, UNREAD_RESULTS_MAX};
 use remuda_registry::outcome::Registration;
+use remuda_registry::worker::Obligation;
 use remuda_registry::worker::{RunStage, Worker, WorkerState};
 use remuda_registry::{AgentId, Command, LogTime, Millis, SessionId, State, Token, WorkerId};
 
@@ -109,6 +112,31 @@ pub fn session_details_from_proto(request: &v1::OpenSessionRequest) -> Result<Se
         }
     }
     found.finish(Some(details))
+}
+
+/// Validates and converts the obligations that an `OpenSession` request repeats, for those workers for which
+/// `is_wanted` accepts the session in which the agent received them.
+///
+/// # Errors
+/// Returns a violation for every invalid field.
+pub fn stored_obligations_from_proto(
+    request: &v1::OpenSessionRequest,
+    is_wanted: impl Fn(u64) -> bool,
+) -> Result<Vec<(WorkerId, Vec<Obligation>)>, Violations> {
+    let mut found = Violations::default();
+    let mut workers = Vec::new();
+    for (at, worker) in request.workers.iter().take(limits::SESSION_WORKERS_MAX).enumerate() {
+        if worker.obligations.is_empty() || !is_wanted(worker.obligations_session) {
+            continue;
+        }
+
+        let field = format!("workers[{at}].obligations");
+        let stored = worker.obligations.iter().take(2 * OBLIGATIONS_PER_WORKER_MAX);
+        let obligations = stored.filter_map(|stored| obligation_from_proto(&mut found, &field, stored)).collect();
+        let id = found.take(format_args!("workers[{at}].name"), name::worker(&worker.name));
+        workers.extend(id.map(|id| (id, obligations)));
+    }
+    found.finish(Some(workers))
 }
 
 fn execution_endpoint_from_proto(violations: &mut Violations, request: &v1::OpenSessionRequest) -> Arc<str> {
@@ -273,10 +301,16 @@ pub fn worker_assignment_to_proto(state: &State, id: &WorkerId, now: LogTime) ->
 }
 
 fn assignment_to_proto(state: &State, worker: &Worker, frozen: Option<FrozenPlan<'_>>, now: LogTime) -> v1::Assignment {
+    let remembered = worker.list_obligations().into_iter().filter(Obligation::must_outlive_restore);
+    let without_deadline = |mut record: Obligation| {
+        record.deadline = None;
+        obligation_to_proto(&record, now)
+    };
     let mut made = v1::Assignment {
         worker: name::worker_name(&worker.id),
         state: worker_state_to_proto(worker.state.kind()).into(),
         token: worker.token.0,
+        obligations: remembered.map(without_deadline).collect(),
         ..Default::default()
     };
 

@@ -180,6 +180,13 @@ fn arguments_to_proto(command: &Command) -> v1::LogCommand {
             let account = v1::Account { name: account.to_string(), ..Default::default() };
             v1::LogCommand { account: Some(account), ..none() }
         }
+        Command::RevokeAccount { account, actor, .. } => {
+            let account = v1::Account { name: account.to_string(), ..Default::default() };
+            v1::LogCommand { account: Some(account), actor: actor.to_string(), ..none() }
+        }
+        Command::RestoreObligations { worker, session, .. } => {
+            v1::LogCommand { session: session.0, ..log_command_for_worker(worker) }
+        }
         Command::StopJob { job, actor, reason } => {
             let job = match job {
                 LiveJob::Waiting(waiter) => v1::LogCommand { waiter: waiter.0, ..none() },
@@ -259,6 +266,7 @@ fn open_session_to_proto(open: &OpenSession, details: &SessionDetails) -> v1::Lo
             remuda_registry::command::JobPresence::Lost => v1::session_worker::Job::Lost,
         }
         .into(),
+        ..Default::default()
     };
 
     let request = v1::OpenSessionRequest {
@@ -443,6 +451,7 @@ fn success_to_proto(outcome: &Outcome) -> v1::LogResult {
         }
         Outcome::AccountMade { .. } => empty_log_result("ACCOUNT_MADE"),
         Outcome::HostsChanged { etag, .. } => v1::LogResult { token: *etag, ..empty_log_result("HOSTS_CHANGED") },
+        Outcome::ObligationsRestored { .. } => empty_log_result("OBLIGATIONS_RESTORED"),
         Outcome::AccountRemoved { .. } => empty_log_result("ACCOUNT_REMOVED"),
         Outcome::JobVisited { worker, epoch } => log_result_for_worker("JOB_VISITED", worker, *epoch),
         Outcome::JobDescribed { worker, epoch } => log_result_for_worker("JOB_DESCRIBED", worker, *epoch),

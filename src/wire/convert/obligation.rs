@@ -5,8 +5,9 @@ use std::sync::Arc;
 use remuda_registry::LogTime;
 use remuda_registry::account::Scope;
 use remuda_registry::job::HOST_LABEL;
+use remuda_registry::limits::{ID_BYTES_MAX, REASON_BYTES_MAX};
 use remuda_registry::selector::{Condition, Selector};
-use remuda_registry::worker::{HostSelection, Obligation, ObligationKind, Source};
+use remuda_registry::worker::{AuditInfo, HostSelection, Obligation, ObligationKind, Source};
 
 use super::worker::maintenance_reason_to_proto;
 use super::{Violations, duration, limits};
@@ -48,6 +49,37 @@ pub fn obligation_to_proto(obligation: &Obligation, now: LogTime) -> v1::Obligat
         remaining: obligation.deadline.map(|deadline| duration(deadline.since(now))),
         ends_with_uncordon: obligation.ends_with_uncordon(),
     }
+}
+
+/// Validates and converts an obligation that an agent has stored. Returns `None` if it is of a kind that agents are not
+/// asked to store.
+pub fn obligation_from_proto(violations: &mut Violations, field: &str, stored: &v1::Obligation) -> Option<Obligation> {
+    let order = |violations: &mut Violations| {
+        let selection = stored.source.as_ref().map_or("", |source| &source.selection);
+        match stored.source.as_ref().map(v1::Source::kind) {
+            Some(source::Kind::Worker) => Source::Worker,
+            Some(source::Kind::Selection) => {
+                Source::Selection(violations.text(field, selection, limits::TEXT_BYTES_MAX))
+            }
+            _ => Source::Unknown,
+        }
+    };
+    let (kind, source) = match stored.kind() {
+        obligation::Kind::Cordon => (ObligationKind::Cordon, order(violations)),
+        obligation::Kind::Drain => (ObligationKind::Drain, order(violations)),
+        obligation::Kind::Maintenance => (ObligationKind::Maintenance, order(violations)),
+        obligation::Kind::Hold => (ObligationKind::Hold, order(violations)),
+        obligation::Kind::Retirement => (ObligationKind::Retirement, order(violations)),
+        obligation::Kind::Broken => (ObligationKind::Broken, Source::Job),
+        obligation::Kind::DoNotReuse => (ObligationKind::DoNotReuse, Source::Job),
+        obligation::Kind::Quarantine => (ObligationKind::Quarantine, Source::System),
+        _ => return None,
+    };
+
+    let actor = violations.text(field, &stored.actor, ID_BYTES_MAX);
+    let reason = violations.text(field, &stored.reason, REASON_BYTES_MAX);
+    let audit = AuditInfo { actor, reason, at: LogTime::default() };
+    Some(Obligation::reported(kind, source, audit, stored.ends_with_uncordon))
 }
 
 fn source_to_proto(source: &Source) -> v1::Source {

@@ -24,7 +24,8 @@ has_address() { [ "$(address "$1")" = "$2" ]; }
 # Prints the address of a host's agent, and the output of a job there.
 try_host() { echo "$(address "$1") $(remuda run --pool "${2:-ci}" --selector "host=$1" --wait 60s -- echo hello)"; }
 
-ssh build1 sudo remuda join - <ci.invite
+[ "$(refusal 'is a replica already' ssh build1 sudo remuda join - <ci.invite)" = 'is a replica already' ]
+ssh build1 sudo remuda join - --share-machine <ci.invite
 report "on the replica's machine: $(try_host build1)"
 
 ssh host-1 sudo remuda join - <ci.invite

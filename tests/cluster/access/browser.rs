@@ -73,7 +73,10 @@ fn console_users_are_limited_to_their_account_permissions() {
         let mut stream = connect(cluster, "GET /api/live", "", &[("cookie", &operator)])?;
         let (state, _) = read_event(&mut stream, "state", |_| true)?;
         ensure!(state["write"] == true, "{state}");
-        cluster.client.request(v1::RemoveAccountRequest { name: "operator".into() }).await?;
+        cluster
+            .client
+            .request(v1::RemoveAccountRequest { name: "operator".into(), keep_jobs: true, ..Default::default() })
+            .await?;
         // The server closes the stream once the account has been removed.
         stream.read_to_end(&mut Vec::new())?;
         let ended = call_worker_method(cluster, &operator, "UncordonWorker")?;

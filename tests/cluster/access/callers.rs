@@ -103,7 +103,7 @@ async fn authorization_result(channel: &Channel, row: &Row, token: Option<&Acces
 async fn invalid_tokens(cluster: &Cluster) -> Result<[(AccessToken, &'static str); 2]> {
     let client = &cluster.client;
     let removed = account(client, "removed", v1::Role::Admin, &["*"]).await?;
-    client.request(v1::RemoveAccountRequest { name: "removed".into() }).await?;
+    client.request(v1::RemoveAccountRequest { name: "removed".into(), keep_jobs: true, ..Default::default() }).await?;
     let expired = AccessToken::new("expired".into(), rand::random());
     let request = v1::CreateAccountRequest {
         name: "expired".into(),

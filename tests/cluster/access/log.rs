@@ -26,7 +26,9 @@ fn the_log_names_the_subject_of_each_call() {
         // Each removed account gets a line of its own, although both are refused within a minute.
         for name in ["first", "second"] {
             let removed = client_of_new_account(cluster, name, v1::Role::Client, &["*"]).await?;
-            admin.request(v1::RemoveAccountRequest { name: name.into() }).await?;
+            admin
+                .request(v1::RemoveAccountRequest { name: name.into(), keep_jobs: true, ..Default::default() })
+                .await?;
             wait_for_line(cluster, &["accounts/root", "RemoveAccount", &format!("accounts/{name}")]).await?;
 
             // After this read, the replica has applied the removal.

@@ -235,7 +235,7 @@ fn partitioned_leader_fails_all_calls_while_the_majority_renews_leases() {
     });
 }
 
-/// Shifts the leader's wall clock. Checks that event timestamps follow it, while log time and lease expiry do not.
+/// Shifts the leader's wall clock. Checks that event timestamps, log time and lease expiry do not follow it.
 /// Returns `false` if the leader changed, which makes the attempt inconclusive.
 async fn jump(cluster: &Cluster, seconds: i64) -> Result<bool> {
     /// The allowed difference between an event's timestamp and the test's clock reading, in milliseconds.
@@ -251,10 +251,9 @@ async fn jump(cluster: &Cluster, seconds: i64) -> Result<bool> {
         cluster.clocks[leader].jump(0)?;
         return Ok(false);
     }
-    ensure!(
-        (shown - seconds * 1_000).abs() < TOLERANCE_MS,
-        "the clock was moved by {seconds} s, but its offset is {shown} ms"
-    );
+    let checks = cluster.client.request(v1::GetClusterStatusRequest {}).await?.checks;
+    ensure!(checks.iter().any(|check| check.name == "CLOCK_ODD" && !check.problem.is_empty()), "no clock has moved");
+    ensure!(shown.abs() < TOLERANCE_MS, "the clock was moved by {seconds} s, and an event is off by {shown} ms");
     let expired = expired(cluster, &unrenewed).await?;
     let log = Duration::from_millis(expired.log_time_ms - granted.log_time_ms);
     let real = began.elapsed();

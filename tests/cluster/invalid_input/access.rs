@@ -32,8 +32,10 @@ pub(super) async fn methods(world: &Fixture) -> Result<Vec<Method>> {
         method("remuda.v1.AccessService/ListAccounts", json!({}))
             .pages(&own.next_page_token, &other.next_page_token)
             .read(),
-        method("remuda.v1.AccessService/RemoveAccount", json!({"name": "nobody"}))
+        method("remuda.v1.AccessService/RemoveAccount", json!({"name": "nobody", "stop_jobs": true}))
             .bad("name", invalid_account_names())
+            .bad("keep_jobs", [json!(true)])
+            .any("stop_jobs", "an account without jobs is removed either way")
             .refused("ACCOUNT_NOT_FOUND", &[("name", "nobody".into())])
             .refused("ACCOUNT_NOT_FOUND", &[("name", "agents/nobody-here".into())]),
         method("remuda.v1.AccessService/EnrolAgent", agent)

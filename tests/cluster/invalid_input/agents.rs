@@ -6,6 +6,8 @@ use super::shared::{invalid_labels, invalid_worker_names, long_string};
 use super::table::{Method, method};
 use super::world::{AGENT, CLEANING, Fixture, POOL, RETIRED, bytes};
 
+const ONLY_AFTER_RESTORE: &str = "only a cluster that has just been restored reads it";
+
 /// Returns values that are not valid agent IDs.
 fn invalid_agent_ids() -> Vec<Value> {
     vec![
@@ -113,6 +115,17 @@ fn open(world: &Fixture) -> Method {
         .bad(&field("resource"), [json!(long_string(257)), json!("a\n")])
         .bad(&field("configured_pool"), [json!("pools/"), json!("pools/Not Valid")])
         .any("workers[].epoch", "one that is not the worker's is ignored")
+        .any("workers[].leaving", "it only keeps the worker's labels")
+        .any("workers[].obligations_session", "one from after the last restore is ignored")
+        .any("workers[].obligations[].actor", ONLY_AFTER_RESTORE)
+        .any("workers[].obligations[].deadline_ms", ONLY_AFTER_RESTORE)
+        .any("workers[].obligations[].ends_with_uncordon", ONLY_AFTER_RESTORE)
+        .any("workers[].obligations[].kind", ONLY_AFTER_RESTORE)
+        .any("workers[].obligations[].reason", ONLY_AFTER_RESTORE)
+        .any("workers[].obligations[].remaining", ONLY_AFTER_RESTORE)
+        .any("workers[].obligations[].source.kind", ONLY_AFTER_RESTORE)
+        .any("workers[].obligations[].source.pool", ONLY_AFTER_RESTORE)
+        .any("workers[].obligations[].source.selection", ONLY_AFTER_RESTORE)
 }
 
 fn heartbeat(world: &Fixture, base: Value) -> Method {

@@ -158,7 +158,8 @@ fn a_cluster_shrinks_to_one_and_grows_to_five_and_shrinks_again() {
         for index in [3, 4] {
             let id = id_of(cluster, index).await?.to_string();
             terminal.ok(&["cluster", "remove", &id]).await?;
-            terminal.ok(&["cluster", "remove", &id]).await?;
+            // A client may retry the call, but the command refuses an id that no member has.
+            cluster.client.request(remuda_wire::v1::RemoveReplicaRequest { id: id.parse()? }).await?;
             cluster.replicas[index].ended(limits::WAIT).await?;
             cluster.acquire_and_return().await?;
         }
@@ -183,7 +184,7 @@ fn unsafe_membership_changes_are_rejected_with_a_hint() {
         let error = terminal.fails(4, "REPLICA_UNREACHABLE", &["cluster", "add", "--no-wait", &absent]).await?;
         ensure!(error.contains(&absent), "{error}");
         terminal.fails(2, "peer_endpoints[0]", &["cluster", "add", "nowhere"]).await?;
-        terminal.fails(3, "no replica has the peer endpoint", &["cluster", "remove", &absent]).await?;
+        terminal.fails(3, "no replica has the id or peer endpoint", &["cluster", "remove", &absent]).await?;
 
         let lonely = Client::fixed([cluster.ports.client(u16::try_from(alone)? + 1)])?;
         wait_for_voters(&lonely, 1).await?;

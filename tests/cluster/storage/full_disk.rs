@@ -199,11 +199,13 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
         return;
     }
     with_cluster(ClusterOptions { agents: &[2], ..ClusterOptions::default() }, async |cluster| {
-        // This is just enough space for a newly started replica.
-        let mounted = move_data_to_tmpfs(cluster, 48, &["storage.disk_reserve_bytes=0"]).await?;
+        // This leaves enough space for a start with all the entries that the test writes.
+        let mounted = move_data_to_tmpfs(cluster, 160, &["storage.disk_reserve_bytes=0"]).await?;
         let kept = cluster.acquire().await?;
+        cluster.client.write(v1::CreatePoolRequest { pool_id: "large".into(), ..Default::default() }).await?;
+        let mut agent = FakeAgent::join_with(&cluster.client, "large-agent", large_workers(100)).await?;
         let fillers: Vec<PathBuf> = mounted.iter().map(Mounted::fill).collect::<Result<_>>()?;
-        work_until_refused(cluster).await?;
+        work_until_refused(cluster, &mut agent).await?;
         let ended = until("a majority to have ended", limits::WAIT, async || {
             let ended: Vec<usize> = (0..3).filter(|replica| !cluster.replicas[*replica].is_alive()).collect();
             Ok((ended.len() >= 2).then_some(ended))
@@ -217,14 +219,57 @@ fn replicas_stop_on_a_full_disk_and_recover_without_data_loss() {
         for filler in fillers {
             fs::remove_file(filler)?;
         }
-        for replica in ended {
-            cluster.replicas[replica].start("")?;
+        // The last replica may have found its disk full too, at any time since.
+        for replica in &mut cluster.replicas {
+            replica.kill()?;
+            replica.start("")?;
         }
         cluster.leader(None).await?;
         let request = remuda_wire::v1::GetLeaseRequest { worker: kept.worker.to_string(), read: None };
         let lease = cluster.client.request(request).await?.lease.context("what was granted is there")?;
         ensure!(lease.epoch == kept.epoch, "{kept:?}: {lease:?}");
         cluster.return_and_wait(&kept).await?;
+        move_data_back(cluster, mounted).await
+    });
+}
+
+#[test]
+fn replicas_keep_serving_on_a_disk_that_stays_full_after_a_restart() {
+    /// Longer than any work that a replica postpones until its start is over.
+    const OBSERVATION: Duration = Duration::from_secs(35);
+
+    if !may_mount() {
+        return;
+    }
+    with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
+        let mounted = move_data_to_tmpfs(cluster, 400, &[]).await?;
+        let kept = cluster.acquire_for(Duration::from_secs(600)).await?;
+        let mut fillers: Vec<PathBuf> = mounted.iter().map(Mounted::fill).collect::<Result<_>>()?;
+        restart_all(cluster).await?;
+        cluster.wait_for_convergence().await?;
+        // Another program takes the space that the start has left.
+        for filler in &mut fillers {
+            fs::rename(&*filler, filler.with_extension("old"))?;
+        }
+        mounted.iter().try_for_each(|disk| disk.fill().map(drop))?;
+
+        let began = Instant::now();
+        while began.elapsed() < OBSERVATION {
+            cluster.tick().await?;
+            ensure!(cluster.replicas.iter_mut().all(|replica| replica.is_alive()), "a replica has ended");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        cluster.return_and_wait(&kept).await?;
+
+        for filler in fillers {
+            fs::remove_file(filler.with_extension("old"))?;
+            fs::remove_file(&filler)?;
+            let size_of = |name| fs::metadata(filler.with_file_name("replica/log").join(name)).map(|file| file.len());
+            until("the space for the next start", limits::WAIT, async || {
+                Ok((size_of("spare")? == size_of("journal")?).then_some(()))
+            })
+            .await?;
+        }
         move_data_back(cluster, mounted).await
     });
 }
@@ -266,12 +311,18 @@ async fn wait_for_low_disks(cluster: &Cluster, are_low: bool) -> Result<()> {
 }
 
 /// Acquires and returns workers until a call fails or times out. Successful calls are recorded for the final checks.
-async fn work_until_refused(cluster: &Cluster) -> Result<()> {
+/// The registrations of `agent` use up the space that the log has allocated in advance.
+async fn work_until_refused(cluster: &Cluster, agent: &mut FakeAgent) -> Result<()> {
     /// The timeout for each call, and also the lease TTL, so that a lease whose response was lost expires soon.
-    const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-    let begun = Instant::now();
+    const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+    /// The number of registrations of 1 MB that exceeds what the log can have allocated.
+    const MAX_ROUNDS: u32 = 100;
+
     for number in 0_u32.. {
-        ensure!(begun.elapsed() < limits::WAIT, "writes still succeed on a full disk");
+        ensure!(number < MAX_ROUNDS, "writes still succeed on a full disk");
+        if !matches!(tokio::time::timeout(limits::STOP, agent.open()).await, Ok(Ok(_))) {
+            return Ok(());
+        }
         let asked = cluster.call_start();
         let mut acquire = Acquire::new(POOL, format!("filling-{number}").parse()?);
         acquire.ttl = Some(CALL_TIMEOUT);

@@ -190,18 +190,38 @@ async fn restart_with(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
     Ok(())
 }
 
+/// A disk reserve larger than any real disk.
+const HUGE_RESERVE: &str = "storage.disk_reserve_bytes=1125899906842624";
+
+#[test]
+fn a_replica_with_a_low_disk_grants_leases_while_the_others_have_room() {
+    with_cluster(ClusterOptions::default(), async |cluster| {
+        cluster.replicas[0].kill()?;
+        cluster.replicas[0].settings(&[HUGE_RESERVE]);
+        cluster.replicas[0].start("")?;
+        until("the disk to count as low", limits::WAIT, async || {
+            Ok((Metrics::of(cluster, 0).await?.value("remuda_raft_disk_low")? > 0.0).then_some(()))
+        })
+        .await?;
+
+        cluster.wait_for_readiness(0, 200).await?;
+        cluster.all_available().await?;
+        cluster.switch_client(remuda_client::Client::fixed([cluster.endpoint(0)])?);
+        cluster.acquire_and_return().await
+    });
+}
+
 #[test]
 fn low_disk_rejects_new_leases_but_allows_renewals_and_returns() {
-    /// A disk reserve larger than any real disk.
-    const HUGE_RESERVE: &str = "storage.disk_reserve_bytes=1125899906842624";
     with_cluster(ClusterOptions::default(), async |cluster| {
         let key = cluster.acquire().await?;
         let other = cluster.acquire().await?;
         restart_with(cluster, &[HUGE_RESERVE]).await?;
         for replica in 0..3 {
-            until("the disk to count as low", limits::WAIT, async || {
-                let metrics = Metrics::of(cluster, replica).await?;
-                Ok((metrics.value("remuda_raft_disk_low")? > 0.0).then_some(()))
+            until("the replica to find every disk low", limits::WAIT, async || {
+                let request = v1::GetPoolStatsRequest { name: POOL.into(), ..Default::default() };
+                let stats = remuda_client::Client::fixed([cluster.endpoint(replica)])?.request(request).await?;
+                Ok(stats.verdict.filter(|verdict| verdict.status == "UNABLE").map(drop))
             })
             .await?;
             for error in [

@@ -119,7 +119,7 @@ impl World {
             (true, true) => v1::Declaration::DoNotReuse,
         };
         // A low disk is the host's fault, so only a probe that fails on one worker counts toward probation and flapping.
-        let is_worker_faulty = self.fault(50);
+        let is_worker_faulty = self.fault(80);
         let answered = !is_worker_faulty && (!self.faulty() || self.probed_service_down_until <= self.now);
         self.faults.probe_failures += u64::from(!answered && completed);
         let probe =

@@ -59,7 +59,7 @@ impl SimulatedClient {
     /// Removes the guest's account as an operator, and records when that was requested and acknowledged.
     async fn remove(&self, operator: &Client, name: String) -> Result<()> {
         let asked = self.load.recorder.now();
-        let request = v1::RemoveAccountRequest { name: name.clone() };
+        let request = v1::RemoveAccountRequest { name: name.clone(), keep_jobs: true, ..Default::default() };
         let revision = match operator.request_with(CallOptions::within(limits::REMOVAL_TIMEOUT), request).await {
             Ok(answered) => answered.answer.header.map(|header| header.revision),
             // An earlier attempt, whose response was lost, removed the account.

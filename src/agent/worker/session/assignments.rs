@@ -125,7 +125,9 @@ impl SessionManager {
             }
             let assignment = Assignment::from_wire(message);
             tracing::debug!(worker = handle.name, revision, token = assignment.token, "assignment seen");
-            handle.send(Input::Assigned { session: opened.session, revision, assignment });
+            let session = opened.session;
+            handle.send(Input::Assigned { session, revision, assignment });
+            handle.send(Input::ObligationsListed { session, revision, obligations: message.obligations.clone() });
         }
 
         let mut lag = lag.lock();

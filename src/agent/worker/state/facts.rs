@@ -1,5 +1,9 @@
 //! The per-worker state that must survive an agent crash. `worker::state_folder` stores it.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use prost::Message as _;
+use remuda_wire::v1;
+
 /// The persistent state of one worker. [`Action::Persist`](super::Action::Persist) writes it before anything acts on
 /// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -19,6 +23,35 @@ pub struct Facts {
     /// stored. The next agent process may register the worker again only after `DEPARTED` (the agent retired it
     /// itself).
     pub retired: Option<String>,
+    /// The reasons why the worker is out of service, if it is. A restored cluster learns them from the agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obligations: Option<ObligationsFact>,
+}
+
+/// The obligations that a worker's latest assignment has listed.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ObligationsFact {
+    /// The session in which the assignment arrived.
+    pub session: u64,
+    /// The obligations, each encoded as a `remuda.v1.Obligation` in Base64.
+    pub encoded: Vec<String>,
+}
+
+impl ObligationsFact {
+    /// Returns the record of the obligations that arrived in `session`, or `None` if there are none.
+    pub(super) fn new(session: u64, obligations: &[v1::Obligation]) -> Option<Self> {
+        let encoded: Vec<_> =
+            obligations.iter().map(|obligation| BASE64_STANDARD.encode(obligation.encode_to_vec())).collect();
+        (!encoded.is_empty()).then_some(Self { session, encoded })
+    }
+
+    /// Returns the obligations as they were received.
+    pub(crate) fn decode(&self) -> Vec<v1::Obligation> {
+        self.encoded
+            .iter()
+            .filter_map(|text| v1::Obligation::decode(&*BASE64_STANDARD.decode(text).ok()?).ok())
+            .collect()
+    }
 }
 
 /// The record of a lease's main job. It is written before the job's supervisor is started.

@@ -26,6 +26,17 @@ pub enum Input {
         /// The worker's assignment.
         assignment: Assignment,
     },
+    /// An assignment has listed the reasons why the worker is out of service, or none.
+    ObligationsListed {
+        /// The ID of the agent session whose stream delivered the assignment.
+        session: u64,
+        /// The latest log revision that the stream of assignments has reached.
+        revision: u64,
+        /// The worker's obligations.
+        obligations: Vec<v1::Obligation>,
+    },
+    /// The cluster has removed this agent, so no lease or cleaning run is valid any more.
+    AgentRemoved,
     /// A timer requested by [`Action::SetTimer`](super::Action::SetTimer) has fired. Spurious timer inputs are
     /// harmless.
     TimerFired,

@@ -8,6 +8,7 @@ use crate::worker::state::{ExecutionsFact, JobFact};
 
 fn facts(seen: u64) -> Facts {
     Facts {
+        obligations: None,
         seen,
         finished: seen - 1,
         epoch: seen,

@@ -45,7 +45,7 @@ pub(super) async fn remove_join_account(client: &Client, name: &str, file: Optio
         if account.role() != Role::Join {
             return Err(Failure::usage(format!("account {name} does not have the role join, so it is not replaced")));
         }
-        let request = RemoveAccountRequest { name: name.to_owned() };
+        let request = RemoveAccountRequest { name: name.to_owned(), ..Default::default() };
         client.request_with(CallOptions::default().with_effect(), request).await?;
         print_note(format_args!("revoked the previous token of account {name}; hosts that have joined keep working"));
     }

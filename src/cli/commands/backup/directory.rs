@@ -89,9 +89,16 @@ fn is_tar_header(header: &[u8]) -> bool {
     u32::from_str_radix(stored.trim_matches([' ', '\0']), 8) == Ok(bytes.map(u32::from).sum::<u32>())
 }
 
-/// Returns the path of the newest undamaged backup. Fails if the directory holds backups of several clusters.
+/// Returns a backup of `cluster` in `directory` that is later than `revision`, if there is one.
+pub(crate) fn find_later_backup(directory: &Path, cluster: &str, revision: u64) -> Option<PathBuf> {
+    let (found, _) = list_backups(directory).ok()?;
+    found.into_iter().find(|backup| backup.cluster == cluster && backup.revision > revision).map(|backup| backup.path)
+}
+
+/// Returns the path of the newest backup. Fails if the directory holds backups of several clusters, or if the newest
+/// may be damaged, because an older one could bring back access that was revoked.
 pub(super) fn find_newest_backup(directory: &Path) -> Result<PathBuf, Failure> {
-    let (found, _) = list_backups(directory)?;
+    let (found, unranked) = list_backups(directory)?;
     let is_newest = |at: &usize| found[..*at].iter().all(|newer| newer.cluster != found[*at].cluster);
     let newest_per_cluster: Vec<_> = (0..found.len()).filter(is_newest).map(|at| &found[at]).collect();
     if newest_per_cluster.len() > 1 {
@@ -103,16 +110,28 @@ pub(super) fn find_newest_backup(directory: &Path) -> Result<PathBuf, Failure> {
             "{directory} contains backups of several clusters. Specify the file to restore:{files}"
         )));
     }
-    for BackupFile { path, .. } in found {
-        match super::open_backup(&path)?.0.unpack(None) {
+
+    let refuse = |damaged: &Path| {
+        Failure::File(format!(
+            "{} is damaged, and may be the newest backup. To restore an earlier one, specify its file",
+            damaged.display()
+        ))
+    };
+    if let Some(damaged) = unranked.first() {
+        return Err(refuse(damaged));
+    }
+
+    // Several replicas may have written the same revision.
+    for BackupFile { path, .. } in found.iter().take_while(|backup| backup.revision == found[0].revision) {
+        match super::open_backup(path)?.0.unpack(None) {
             Ok(_) => {
                 print_note(format!("restoring {}", path.display()));
-                return Ok(path);
+                return Ok(path.clone());
             }
-            Err(error) => print_note(format!("skipped: {}", super::backup_read_failure(&path, &error).message())),
+            Err(error) => print_note(format!("skipped: {}", super::backup_read_failure(path, &error).message())),
         }
     }
-    Err(Failure::File(format!("{}: all backups are damaged", directory.display())))
+    Err(refuse(&found[0].path))
 }
 
 #[cfg(test)]
@@ -135,10 +154,10 @@ mod tests {
     }
 
     #[test]
-    fn picks_undamaged_backup_with_highest_revision() {
+    fn picks_the_backup_with_the_highest_revision_unless_it_is_damaged() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(find_newest_backup(directory.path()).unwrap_err().status(), 3);
-        let middle = save(directory.path(), "z.tar", "a", 8);
+        save(directory.path(), "z.tar", "a", 8);
         let first = save(directory.path(), "a", "a", 9);
         save(directory.path(), "last.tar", "a", 7);
         save(directory.path(), "next.tar.partial", "a", 10);
@@ -149,7 +168,11 @@ mod tests {
         let at = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         bytes[at] ^= 1;
         fs::write(&first, bytes).unwrap();
-        assert_eq!(find_newest_backup(directory.path()).unwrap(), middle, "a damaged backup is skipped");
+        assert!(find_newest_backup(directory.path()).unwrap_err().message().contains("may be the newest"));
+        let copy = save(directory.path(), "b", "a", 9);
+        assert_eq!(find_newest_backup(directory.path()).unwrap(), copy);
+        fs::write(directory.path().join("empty.tar"), "").unwrap();
+        assert!(find_newest_backup(directory.path()).unwrap_err().message().contains("empty.tar is damaged"));
         let other = save(directory.path(), "other.tar", "b", 1);
         let failure = find_newest_backup(directory.path()).unwrap_err();
         let message = failure.message();

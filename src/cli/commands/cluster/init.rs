@@ -252,8 +252,8 @@ fn print_next_steps(record: &ClusterRecord, first_file: &str) {
 fn print_bundles(format: Format, replicas: &[ReplicaAddress], files: &[String], ca: &Path) -> Result<(), Failure> {
     let bundles = replicas.iter().zip(files).zip(1_u32..);
     if format == Format::Table {
-        let rows = bundles.map(|((replica, file), id)| vec![id.to_string(), replica.to_string(), file.clone()]);
-        return output::print_line(&format_table(&["REPLICA", "ENDPOINT", "BUNDLE"], rows));
+        let rows = bundles.map(|((replica, file), _)| vec![replica.to_string(), file.clone()]);
+        return output::print_line(&format_table(&["ENDPOINT", "BUNDLE"], rows));
     }
     let bundles =
         bundles.map(|((replica, file), id)| json!({"id": id, "endpoint": replica.to_string(), "bundle": file}));

@@ -111,21 +111,19 @@ fn all_are_voters(status: &GetClusterStatusResponse, ids: &[u64]) -> bool {
 
 pub(crate) async fn remove_replica(context: &Context, args: RemoveReplicaArgs) -> Result<(), Failure> {
     let client = context.client()?;
-    let id = match args.replica.parse() {
-        Ok(id) => id,
-        Err(_) => find_replica_id(&client.request(GetClusterStatusRequest {}).await?, &args.replica)?,
-    };
+    // The cluster accepts any ID, so that a removal can be retried.
+    let id = find_replica_id(&client.request(GetClusterStatusRequest {}).await?, &args.replica)?;
     let answered = client.request_with(membership_change_timeouts(), RemoveReplicaRequest { id }).await?;
     output::print(context.output, &answered.answer)
 }
 
-/// Returns the ID of the replica with the given peer endpoint.
-fn find_replica_id(status: &GetClusterStatusResponse, endpoint: &str) -> Result<u64, Failure> {
-    let found = status.replicas.iter().find(|replica| replica.peer_endpoint == endpoint);
+/// Returns the ID of the member whose ID or peer endpoint is `name`.
+fn find_replica_id(status: &GetClusterStatusResponse, name: &str) -> Result<u64, Failure> {
+    let found = status.replicas.iter().find(|replica| replica.peer_endpoint == name || name.parse() == Ok(replica.id));
     found.map(|replica| replica.id).ok_or_else(|| {
-        let known: Vec<_> = status.replicas.iter().map(|replica| replica.peer_endpoint.as_str()).collect();
+        let known: Vec<_> = status.replicas.iter().map(|it| format!("{} ({})", it.id, it.peer_endpoint)).collect();
         Failure::NotFound(format!(
-            "no replica has the peer endpoint {endpoint}; the cluster's peer endpoints are {}",
+            "no replica has the id or peer endpoint {name}; the replicas are {}",
             known.join(", ")
         ))
     })
@@ -171,6 +169,8 @@ mod tests {
     #[test]
     fn a_replica_is_found_by_its_peer_endpoint() {
         assert_eq!(find_replica_id(&status(), "r-1342:7401").unwrap(), 1_342);
+        assert_eq!(find_replica_id(&status(), "1350").unwrap(), 1_350);
+        assert_eq!(find_replica_id(&status(), "3").unwrap_err().status(), 3, "a position is not an id");
         let error = find_replica_id(&status(), "r-1342:7400").unwrap_err();
         assert_eq!(error.status(), 3, "a client endpoint does not match");
     }

@@ -70,7 +70,8 @@ pub(super) fn configure_replica(
 
     let mut table = Table::new();
     table.insert("replica_id".to_owned(), Value::Integer(i64::from(id)));
-    table.insert("data_dir".to_owned(), toml_string(&directory.join(format!("replica-{id}")).display()));
+    let data_dir = directory.join(format!("replica-{id}"));
+    table.insert("data_dir".to_owned(), toml_string(&data_dir.display()));
     table.insert("cluster".to_owned(), Value::Array(cluster.map(Value::String).collect()));
     table.insert("listen".to_owned(), Value::Table(listen));
 
@@ -82,7 +83,14 @@ pub(super) fn configure_replica(
         table.insert("access".to_owned(), Value::Table(access));
     } else {
         let owner = ("owner_token_file".to_owned(), toml_string(&directory.join(OWNER_TOKEN_FILE).display()));
-        table.insert("access".to_owned(), Value::Table(Table::from_iter([owner])));
+        let sudo_user = std::env::var("SUDO_UID").ok().filter(|_| rustix::process::geteuid().is_root());
+        let sudo_user = sudo_user.and_then(|uid| Some(("owner_uid".to_owned(), Value::Integer(uid.parse().ok()?))));
+        table.insert("access".to_owned(), Value::Table([owner].into_iter().chain(sudo_user).collect()));
+    }
+
+    // A development cluster starts again from nothing if its data has been deleted.
+    for file in remuda_server::history::existing_files(&data_dir) {
+        std::fs::remove_file(&file).map_err(|error| Failure::other(format!("{}: {error}", file.display())))?;
     }
 
     // Allow changes from the console, because nobody else's jobs run on a development cluster.

@@ -190,12 +190,6 @@ async fn running_jobs_in_pool(client: &Client, pool: &str) -> Result<Vec<JobEntr
     Ok(busy_workers(client, pool).await?.into_iter().filter_map(job_running_on).collect())
 }
 
-/// Returns the jobs that run on the workers of one agent.
-pub(super) async fn running_jobs_on_agent(client: &Client, agent: &str) -> Result<Vec<JobEntry>, Error> {
-    let workers = busy_workers(client, "").await?.into_iter();
-    Ok(workers.filter(|worker| worker.agent == agent).filter_map(job_running_on).collect())
-}
-
 async fn busy_workers(client: &Client, pool: &str) -> Result<Vec<Worker>, Error> {
     let parent = pool.to_owned();
     let states = vec![worker::State::Busy.into()];

@@ -1,5 +1,4 @@
-//! The `remuda stop` command, which stops waiting or running jobs. Also handles the jobs of an account that is being
-//! removed.
+//! The `remuda stop` command, which stops waiting or running jobs.
 //!
 //! The cluster decides whose jobs the caller may stop.
 
@@ -8,7 +7,7 @@ use remuda_wire::reasons;
 use remuda_wire::v1::StopJobRequest;
 use serde_json::json;
 
-use super::find::{self, JobEntry, JobQuery};
+use super::find::{self, JobEntry};
 use crate::args::{Context, StopArgs};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
@@ -89,8 +88,7 @@ fn warn_of_disconnected_agents<'a>(stopped: impl Iterator<Item = &'a JobEntry>) 
 
     let workers = formatting::join_names_with_limit(workers, MAX_LISTED_NAMES);
     print_note(format_args!(
-        "warning: no agent is connected for {workers}, so processes may keep running there until it reconnects; if \
-         its account was removed, end them on the host"
+        "warning: no agent is connected for {workers}, so processes may keep running there until it reconnects"
     ));
 }
 
@@ -108,54 +106,4 @@ async fn request_stop(client: &Client, job: &JobEntry, reason: &str) -> Result<(
         JobEntry::Leased(job, _) => StopJobRequest { worker: job.worker.clone(), epoch: job.epoch, ..base_request },
     };
     client.request_with(CallOptions::default().with_effect(), request).await.map(drop)
-}
-
-/// Stops the jobs of a removed account if `should_stop` is set, and otherwise warns that they may keep running.
-/// Removing an account does not by itself end its detached jobs. Returns `true` if a job was stopped.
-pub(crate) async fn stop_or_report_account_jobs(
-    client: &Client,
-    account: &str,
-    should_stop: bool,
-) -> Result<bool, Failure> {
-    let jobs = match list_account_jobs(client, account).await {
-        // The caller may have removed its own account.
-        Err(_) if !should_stop => return Ok(false),
-        jobs => jobs?,
-    };
-    let names = formatting::join_names_with_limit(jobs.iter().map(|job| job.name().to_owned()), MAX_LISTED_NAMES);
-    let names = remuda_daemon::escape::line(&names);
-
-    for job in jobs.iter().filter(|_| should_stop) {
-        stop_unless_finished(client, job, "its account was removed").await?;
-    }
-
-    match (jobs.is_empty(), should_stop) {
-        (true, _) => {}
-        (false, true) if jobs.iter().any(|job| matches!(job, JobEntry::Leased(job, _) if job.commands_disabled)) => {
-            print_note(format_args!(
-                "remuda: stopped {names}, but jobs on lease-only workers keep running until their holders notice"
-            ));
-        }
-        (false, true) => print_note(format_args!("remuda: stopped {names}")),
-        (false, false) if account.starts_with("agents/") => print_note(format_args!(
-            "warning: the agent's jobs may keep running: {names}; it can no longer be told to stop them, so end them \
-             on its host"
-        )),
-        (false, false) => print_note(format_args!(
-            "warning: the account's jobs may keep running: {names}; use `remuda stop` to stop them"
-        )),
-    }
-    warn_of_disconnected_agents(jobs.iter().filter(|_| should_stop));
-    Ok(should_stop && !jobs.is_empty())
-}
-
-/// Returns the jobs that an account has started or, for an agent's account, the jobs on its host.
-async fn list_account_jobs(client: &Client, account: &str) -> Result<Vec<JobEntry>, Error> {
-    if let Some(agent) = account.strip_prefix("agents/") {
-        return find::running_jobs_on_agent(client, agent).await;
-    }
-    let holder = format!("accounts/{account}");
-    let mut jobs = find::list_jobs(client, &JobQuery::default()).await?;
-    jobs.retain(|job| job.holder().split(' ').next() == Some(&holder));
-    Ok(jobs)
 }

@@ -12,8 +12,10 @@
 //! The cluster exists if the bundle says so or has expired, or if one of the replicas in it reports members.
 
 use std::fs;
+use std::path::Path;
 
 use remuda_server::config::ServerConfig;
+use remuda_server::history;
 
 use super::Plan;
 use super::certificate::{
@@ -38,7 +40,7 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     if args.workers.is_some() || args.pool.is_some() || args.advertise.is_some() || !args.label.is_empty() {
         return Err(Failure::usage(
             "--workers, --pool, --label and --advertise need a host invite, but this is a replica's bundle. To run \
-             jobs here too, join a second time with an invite",
+             jobs here too, join a second time with an invite and --share-machine",
         ));
     }
     if args.listen.is_some_and(|listen| listen.0.is_none()) {
@@ -94,6 +96,9 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     // Leave the settings of a running replica alone if only its certificate is renewed.
     let is_renewal = findings.has_data && current.is_some_and(|current| current.cluster == cluster.members);
     cluster.bootstrap &= membership.is_none() || is_renewal;
+    if membership.is_none() && !findings.has_data {
+        check_has_not_run_a_cluster(&data_dir)?;
+    }
     let (config, settings_file) = plan_settings(layout, bundle, args, &settings, &cluster, &mut notes)?;
     // A running member learns about the others from the cluster, and restarting it could cost the quorum. But one that
     // listed only itself keeps the cluster from growing until it has read the new list.
@@ -108,8 +113,8 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
     }
     if current.is_none() && membership.is_some() {
         notes.push(format!(
-            "this replica takes no backups. If it replaces one, repeat `backup.dir` and your other edits in {}, and \
-             update your load balancer and monitoring",
+            "this replica keeps its backups on its data disk. If it replaces one, repeat `backup.dir` and your other \
+             edits in {}, and update your load balancer and monitoring",
             settings_path.display()
         ));
     }
@@ -138,6 +143,19 @@ pub(super) async fn plan(layout: &Layout, bundle: &Bundle, args: &JoinArgs) -> R
         route: None,
         notes,
     })
+}
+
+/// Fails if this machine has run a cluster, because its replica would not create the one in the bundle.
+fn check_has_not_run_a_cluster(data_dir: &Path) -> Result<(), Failure> {
+    let files: Vec<_> = history::existing_files(data_dir).map(|file| file.display().to_string()).collect();
+    if files.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::File(format!(
+        "this machine has run a cluster before, so it does not create an empty one. Start that cluster's other \
+         replicas, or pass --restore. To begin again with an empty cluster, delete {}",
+        files.join(" and ")
+    )))
 }
 
 /// Fails if the bundle is meant for another machine: either this one is already a different replica, or it does not

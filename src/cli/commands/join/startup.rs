@@ -9,6 +9,7 @@ use remuda_daemon::escape;
 use remuda_wire::reasons;
 use tokio::net::TcpStream;
 
+use super::Plan;
 use super::membership::Membership;
 use crate::error::Failure;
 use crate::output::streams::print_note;
@@ -87,10 +88,10 @@ impl StartupCheck {
         }
     }
 
-    /// Adds a replica that the user runs without systemd to the cluster, and waits until it can vote. If the replica
-    /// must be started or restarted first, only tells the user to repeat the command afterward. For an agent,
-    /// only warns if it was last seen to be refused.
-    pub(super) async fn finish_without_service(&self, needs_restart: bool) -> Result<(), Failure> {
+    /// Adds a replica that the user runs without systemd to the cluster, and waits until it can vote. If the
+    /// replica must first be started with the files that `plan` has written, only tells the user to repeat the command
+    /// afterward. For an agent, only warns if it was last seen to be refused.
+    pub(super) async fn finish_without_service(&self, plan: &Plan) -> Result<(), Failure> {
         if let Self::Serving(state_dir) = self
             && let Progress::Refused(problem) = agent_progress(readiness_file::read(state_dir))
         {
@@ -99,7 +100,8 @@ impl StartupCheck {
         }
 
         let Self::Voting(membership) = self else { return Ok(()) };
-        if needs_restart || !membership.is_running().await {
+        let has_changed = !plan.files.is_empty() || plan.restore.is_some();
+        if plan.needs_restart || (has_changed && !membership.is_running().await) {
             print_note(
                 "once the replica runs with these settings, repeat this command to complete the cluster's membership",
             );

@@ -40,7 +40,7 @@ def no_grace(monkeypatch):
 
 
 @pytest.mark.usefixtures("executable", "no_grace")
-@pytest.mark.parametrize("flags", [[], ["--stop"]])
+@pytest.mark.parametrize("flags", [["--keep-jobs"], ["--stop"]])
 def test_holder_with_a_removed_account_stops_and_confirms(flags):
     with Dev("--secure", workers=1) as dev:
         ca = dev.data / "certs/ca.pem"

@@ -16,7 +16,14 @@ pub(super) const BACKUP_AGE: Millis = Millis::hours(2);
 fn new_cluster(state: &State, wall_ms: u64) -> NewCluster {
     let revision = state.revision();
     let term = state.group().term;
-    NewCluster { id: ClusterId::from("new"), replica: ReplicaId(9), revision, term, wall_ms }
+    NewCluster {
+        id: ClusterId::from("new"),
+        replaces: vec![ClusterId::from("old")],
+        replica: ReplicaId(9),
+        revision,
+        term,
+        wall_ms,
+    }
 }
 
 impl Group {

@@ -77,6 +77,8 @@ kinds! {
     ReturnAfterExit >= 10,
     ClaimGrants >= 10,
     CheckWorker >= 10,
+    RevokeAccount >= 10,
+    RestoreObligations >= 10,
 }
 
 kinds! {

@@ -14,7 +14,19 @@ fn introduction(number: ReplicaId) -> Introduction {
     let client = format!("c{number}:1");
     let cluster = String::new();
     let process = number + 100;
-    Introduction { identity, cluster, empty: true, removed: false, peer, client, process, founds_alone: false }
+    Introduction {
+        identity,
+        cluster,
+        empty: true,
+        removed: false,
+        peer,
+        client,
+        process,
+        founds_alone: false,
+        requires_accounts: false,
+        replaced_clusters: Vec::new(),
+        history_files: Vec::new(),
+    }
 }
 
 /// Builds a member list from pairs of replica id and store id.

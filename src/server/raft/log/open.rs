@@ -15,9 +15,6 @@
 //! working in its existing space on a full disk. Files that an earlier release created with copy-on-write are
 //! recreated.
 //!
-//! Each start adds a table file, which would trigger a compaction just while clients are waiting for the replica. The
-//! compaction threshold is therefore raised during startup (`limits::STARTUP_COMPACTION_TRIGGER`).
-//!
 //! # Invariants
 //! * A log that opens has every batch that the seal counts, the vote that its head row refers to, and an unbroken chain
 //!   of groups from the anchor to the head's last log id.
@@ -56,12 +53,6 @@ mod limits {
     pub(super) const MAX_WRITE_BUFFERS: i32 = 3;
     /// The maximum number of concurrent flushes and compactions. The log needs few of either.
     pub(super) const MAX_BACKGROUND_JOBS: i32 = 2;
-    /// The number of level-0 files that triggers a compaction, which also drops purged entries. This is RocksDB's
-    /// default.
-    pub(super) const COMPACTION_TRIGGER: i32 = 4;
-    /// The number of level-0 files that triggers a compaction during startup. It also limits the files that a
-    /// crash-looping replica accumulates.
-    pub(super) const STARTUP_COMPACTION_TRIGGER: i32 = 16;
 }
 
 /// An error from creating or opening the Raft log.
@@ -324,19 +315,11 @@ pub(super) fn database_options(options: &LogOptions) -> Options {
     settings.set_track_and_verify_wals_in_manifest(true);
     settings.set_write_buffer_size(options.write_buffer);
     settings.set_max_write_buffer_number(limits::MAX_WRITE_BUFFERS);
-    settings.set_level_zero_file_num_compaction_trigger(limits::STARTUP_COMPACTION_TRIGGER);
     settings.set_max_background_jobs(limits::MAX_BACKGROUND_JOBS);
     settings.set_max_log_file_size(limits::MAX_INFO_LOG_BYTES);
     settings.set_keep_log_file_num(limits::MAX_INFO_LOGS);
     settings.set_stats_dump_period_sec(0);
     with_incremental_sync(settings)
-}
-
-/// Restores RocksDB's normal compaction threshold, which is raised during startup. Also recreates the file that
-/// reserves disk space for the next start, if it was deleted to make room for this one.
-pub(super) fn finish_startup(db: &DB) -> Result<(), rocksdb::Error> {
-    db.path().parent().into_iter().for_each(spare::reserve_disk_space);
-    db.set_options(&[("level0_file_num_compaction_trigger", &limits::COMPACTION_TRIGGER.to_string())])
 }
 
 fn read_optional_row<T>(

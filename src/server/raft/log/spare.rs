@@ -1,8 +1,8 @@
 //! Reserves disk space so that a replica can start on a full disk. RocksDB creates some new files each time it opens a
 //! database.
 //!
-//! A spare file holds the space. A start on a full disk deletes the file, and reserves whatever is left once the
-//! replica is running.
+//! A spare file holds the space. A start on a full disk deletes the file. The running replica then takes back half of
+//! whatever is left, and the rest once there is room.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,9 +10,6 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs, syncfs};
 
-/// The largest factor by which the file that reserves disk space for the next start may be shrunk to fit on a nearly
-/// full disk. A smaller file is not worth creating.
-const MIN_RESERVATION_DIVISOR: u64 = 16;
 /// The free space below which a disk counts as full, as a multiple of the reserved space. Replicas that share a disk
 /// must each release their own reservation, instead of all counting on the first one that was released.
 const FULL_DISK_RESERVATIONS: u64 = 3;
@@ -27,35 +24,44 @@ fn full_reservation_bytes(directory: &Path) -> io::Result<u64> {
     Ok(fs::metadata(directory.join("journal"))?.len())
 }
 
-/// Deletes the file that reserves disk space for startup, if the disk is nearly full. Returns `true` if it was deleted.
-pub(super) fn release_if_disk_full(directory: &Path) -> io::Result<bool> {
+fn free_bytes(directory: &Path) -> io::Result<u64> {
     let disk = statvfs(directory)?;
-    let has_room =
-        disk.f_bavail.saturating_mul(disk.f_frsize) >= full_reservation_bytes(directory)? * FULL_DISK_RESERVATIONS;
-    if has_room || fs::remove_file(spare_file_path(directory)).is_err() {
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Returns `true` if the disk is nearly full. In that case, deletes the file that reserves space for startup.
+pub(super) fn release_if_disk_full(directory: &Path) -> io::Result<bool> {
+    if free_bytes(directory)? >= full_reservation_bytes(directory)? * FULL_DISK_RESERVATIONS {
         return Ok(false);
     }
-    // Some file systems report the space as free only after a sync.
-    syncfs(File::open(directory)?)?;
-    tracing::warn!(folder = %directory.display(), "the disk is full: using the reserved disk space to start");
+    if fs::remove_file(spare_file_path(directory)).is_ok() {
+        // Some file systems report the space as free only after a sync.
+        syncfs(File::open(directory)?)?;
+        tracing::warn!(folder = %directory.display(), "the disk is full: using the reserved disk space to start");
+    }
     Ok(true)
 }
 
-/// Creates the file that reserves disk space for the next start, as large as possible, unless it already exists. Errors
-/// are ignored, because the reservation only matters for a start on a full disk.
-pub(super) fn reserve_disk_space(directory: &Path) {
-    let (path, Ok(full_size)) = (spare_file_path(directory), full_reservation_bytes(directory)) else { return };
-    if path.exists() {
-        return;
+/// Reserves disk space for the next start of the log in `directory`, unless that has been done. Errors are ignored,
+/// because the reservation only matters for a start on a full disk.
+pub(crate) fn reserve_disk_space(directory: &Path) {
+    let _ = try_reserve(directory);
+}
+
+fn try_reserve(directory: &Path) -> io::Result<()> {
+    let path = spare_file_path(directory);
+    let wanted = full_reservation_bytes(directory)?;
+    let held = fs::metadata(&path).map_or(0, |file| file.len());
+    if held >= wanted {
+        return Ok(());
     }
-    let is_reserved = File::create(&path).is_ok_and(|file| {
-        let sizes = std::iter::successors(Some(full_size), |size| Some(size / 2));
-        let mut sizes = sizes.take_while(|size| *size > full_size / (2 * MIN_RESERVATION_DIVISOR));
-        sizes.any(|size| fallocate(&file, FallocateFlags::empty(), 0, size).is_ok())
-    });
-    if !is_reserved {
-        let _ = fs::remove_file(path);
+
+    let free = free_bytes(directory)?;
+    let size = if held == 0 || free >= wanted * FULL_DISK_RESERVATIONS { wanted.min(free / 2) } else { held };
+    if size > held {
+        fallocate(File::options().create(true).append(true).open(path)?, FallocateFlags::empty(), 0, size)?;
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -72,5 +78,17 @@ mod tests {
         assert_eq!(fs::metadata(spare_file_path(directory.path())).unwrap().len(), 1 << 16);
         assert!(!release_if_disk_full(directory.path()).unwrap(), "there is room");
         assert!(spare_file_path(directory.path()).exists());
+
+        fs::write(spare_file_path(directory.path()), [0; 512]).unwrap();
+        reserve_disk_space(directory.path());
+        assert_eq!(fs::metadata(spare_file_path(directory.path())).unwrap().len(), 1 << 16, "a part grows back");
+    }
+
+    #[test]
+    fn a_full_disk_is_recognized_without_a_spare_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let journal = File::create(directory.path().join("journal")).unwrap();
+        journal.set_len(free_bytes(directory.path()).unwrap()).unwrap();
+        assert!(release_if_disk_full(directory.path()).unwrap());
     }
 }

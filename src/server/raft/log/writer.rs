@@ -29,9 +29,9 @@ use super::LogMetrics;
 use super::chain::{BatchBuilder, Chain};
 use super::disk::{LogStorage, WriteLocation};
 use super::queue::{CompletionSender, PendingWrites, Queue, Request};
+use super::row;
 use super::seal::SealWriter;
 use super::tail::Tail;
-use super::{open, row};
 use crate::failpoint;
 use crate::raft::types::IoFlushed;
 
@@ -53,8 +53,6 @@ pub(super) struct Writer {
     pub(super) tail: Arc<parking_lot::RwLock<Tail>>,
     pub(super) sealer: Arc<SealWriter>,
     pub(super) metrics: LogMetrics,
-    /// The time at which to restore the normal compaction threshold, or `None` once that is done.
-    pub(super) startup_ends_at: Option<Instant>,
     /// The newest entry that must stay cached because it is not in RocksDB yet.
     pub(super) unevicted: Option<AppendedEntry>,
 }
@@ -148,7 +146,6 @@ impl Writer {
         let count = taken.requests.len();
         if count > 0 || taken.committed.is_some() {
             self.write_batch(taken);
-            self.finish_startup_if_due();
         }
         if self.disk.flush_deadline().is_some_and(|due| due <= Instant::now()) {
             self.flush_to_rocksdb();
@@ -156,17 +153,6 @@ impl Writer {
 
         self.queue.finish(count);
         self.metrics.queued.dec_by(count as i64);
-    }
-
-    /// Restores the normal compaction threshold once the startup period is over. This happens once and takes a few
-    /// milliseconds.
-    fn finish_startup_if_due(&mut self) {
-        if self.startup_ends_at.is_some_and(|at| at <= Instant::now()) {
-            self.startup_ends_at = None;
-            if let Err(error) = open::finish_startup(&self.db) {
-                abort("cannot change the settings of the Raft log's database", &error);
-            }
-        }
     }
 
     fn write_batch(&mut self, PendingWrites { requests, committed }: PendingWrites) {

@@ -16,17 +16,19 @@
 //! so a replica that has moved is found even if only its own settings were changed. The leader discovers empty replicas
 //! that are waiting to join in the same way.
 //!
-//! These responses are also the only way for a replica to learn that it has been removed from the cluster.
-//! Calling every member also resolves its name, so followers can still reach each other for an election if DNS fails.
+//! These responses are also the only way for a replica to learn that it has been removed from the cluster, that
+//! its cluster has been replaced, or that another member requires accounts. Calling every member also resolves its
+//! name, so followers can still reach each other for an election if DNS fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::{Mutex, RwLock};
+use remuda_wire::raft::v1::IdentifyResponse;
 use tokio::sync::Notify;
 
-use crate::raft::bootstrap::{Memory, find_objection, find_rollback};
+use crate::raft::bootstrap::{Memory, find_objection, find_rollback, find_successor};
 use crate::raft::introduction::{Answers, Introduction, ask_around};
 use crate::raft::node::Node;
 use crate::raft::types::{Member, ReplicaId};
@@ -76,6 +78,8 @@ pub(crate) struct PeerAddresses {
     foreign: Mutex<Vec<String>>,
     /// The members that have not responded in the latest rounds.
     unreachable: Mutex<Vec<ReplicaId>>,
+    /// The other members that required accounts when they last responded.
+    requiring_accounts: RwLock<BTreeSet<ReplicaId>>,
     /// Notified when a member advertises a new address, or calls although it has not been responding.
     changed: Notify,
 }
@@ -204,6 +208,10 @@ pub(in crate::raft) async fn run_discovery(node: Node) {
             let answers = identify_members(&node, &mut silent).await;
             let me = &node.inner.introduction;
             let memory = current_memory(&node);
+            node.record_access_settings(&answers);
+            if let Some(reason) = find_successor(&memory.cluster, &answers) {
+                node.stop_as_replaced(&reason);
+            }
             if let Some(reason) = objections.confirm(find_objection(me, &memory, &answers)) {
                 if let Some(rollback) = find_rollback(me, &memory, &answers) {
                     run_blocking(|| node.inner.folder.mark_as_reverted(&rollback.describe()));
@@ -232,6 +240,33 @@ impl Node {
     /// Returns the members that have stopped responding to this replica, because they or the links to them have failed.
     pub(crate) fn unreachable_members(&self) -> Vec<ReplicaId> {
         self.parties().addresses().unreachable.lock().clone()
+    }
+
+    /// Returns `true` if the settings of this replica or of another member require accounts.
+    pub(crate) fn requires_accounts(&self) -> bool {
+        self.inner.introduction.requires_accounts || !self.parties().addresses().requiring_accounts.read().is_empty()
+    }
+
+    /// Records which members require accounts. One that has not responded is assumed to have kept its settings.
+    pub(in crate::raft) fn record_access_settings(&self, answers: &Answers) {
+        let mut requiring = self.parties().addresses().requiring_accounts.write();
+        let members = self.parties().admitted();
+        // A replica that is joining knows no members yet, and learns of them from the responses.
+        let is_member = |id: ReplicaId| members.is_empty() || members.iter().any(|(member, _)| *member == id);
+        requiring.retain(|id| is_member(*id));
+
+        let cluster = self.parties().cluster();
+        let is_peer = |answer: &&IdentifyResponse| {
+            let is_of_cluster = !answer.empty && (cluster.is_empty() || answer.cluster_id == cluster);
+            is_of_cluster && is_member(answer.replica_id) && answer.process != self.inner.introduction.process
+        };
+        for answer in answers.values().flatten().filter(is_peer) {
+            if answer.requires_accounts {
+                requiring.insert(answer.replica_id);
+            } else {
+                requiring.remove(&answer.replica_id);
+            }
+        }
     }
 
     /// Returns the endpoints at which the members currently serve clients.
@@ -334,6 +369,9 @@ mod tests {
             client: "client".into(),
             process: replica,
             founds_alone: false,
+            requires_accounts: false,
+            replaced_clusters: Vec::new(),
+            history_files: Vec::new(),
         }
     }
 

@@ -131,7 +131,8 @@ impl PeerService for Service {
         let cluster = node.parties().cluster();
         let members = node.parties().members();
         let response = introduction.answer(cluster, &members, standing);
-        Ok(Response::new(peer::IdentifyResponse { unconfirmed_standing, ..response }))
+        let replaced_clusters = node.replaced_clusters();
+        Ok(Response::new(peer::IdentifyResponse { unconfirmed_standing, replaced_clusters, ..response }))
     });
 
     method!(Service, append, AppendRequestStream, AppendResponseStream, |service, request| {

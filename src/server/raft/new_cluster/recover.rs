@@ -164,7 +164,7 @@ impl Survivor {
             replica.listed.iter().chain(self.summary.voters.iter().map(|(_, peer)| peer)),
         )
         .await?;
-        let (directory, _lock, successor) = self.predecessor.into_new_cluster(replica).await?;
+        let (directory, _lock, successor) = self.predecessor.into_new_cluster(replica, false).await?;
         directory.replace_existing()?;
         Ok(successor)
     }

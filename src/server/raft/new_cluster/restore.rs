@@ -80,10 +80,14 @@ pub async fn restore(replica: &FirstReplica, backup: Archive<impl Read>) -> Resu
         running_check::ensure_none_running(replica, record.membership.nodes().map(|(_, member)| &member.peer)).await?;
     }
 
+    // A single replica at the address of a former member takes that member's place.
+    let has_former_address = record.membership.nodes().any(|(_, member)| member.peer == replica.peer);
+    let is_practice = replica.listed.len() == 1 && !has_former_address;
+
     let last = record.last_applied;
     let term = record.last_applied.as_ref().map_or(0, term_of);
     let predecessor = PreviousCluster { directory, database, state, record, last, term, lock };
-    let (directory, _lock, successor) = predecessor.into_new_cluster(replica).await?;
+    let (directory, _lock, successor) = predecessor.into_new_cluster(replica, is_practice).await?;
     directory.move_into_place()?;
     Ok(successor)
 }

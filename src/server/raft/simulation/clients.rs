@@ -3,7 +3,7 @@
 //! * All replicas apply the same entry at each revision, and have the same checksum afterward.
 //! * A term has at most one leader, and log time never runs ahead of real time.
 //! * A write is applied at most once: at the revision that its client was told, and never if it was told "no effect".
-//! * A read sees every write that was acknowledged before it began.
+//! * A read or backup has every write that was acknowledged before it began.
 //! * A lease whose holder keeps renewing it never expires.
 //!
 //! Calls go to the replicas in turn and do not wait for each other, like those of many clients.
@@ -33,6 +33,8 @@ const LEASE_TTL_MS: u64 = 5_000;
 /// The number of writes per read in the simulated workload. It is coprime to the cluster sizes, so that the reads
 /// rotate through all replicas.
 const READ_EVERY: usize = 7;
+/// The number of writes per backup, which is coprime to the cluster sizes too.
+const BACKUP_EVERY: usize = 29;
 
 /// A record of the entry that a replica applied at one revision.
 #[derive(Debug, PartialEq, Eq)]
@@ -202,6 +204,9 @@ impl Cluster {
             if self.clients.calls.is_multiple_of(READ_EVERY) {
                 self.read(host);
             }
+            if self.clients.calls.is_multiple_of(BACKUP_EVERY) {
+                self.back_up(host);
+            }
         }
         self.clients.next_call_at
     }
@@ -243,6 +248,20 @@ impl Cluster {
             if replica.node.read_index(Instant::now() + CALL_TIMEOUT).await.is_ok() {
                 let seen = replica.node.applied().borrow().revision;
                 assert!(seen >= acknowledged, "a stale read saw revision {seen} after {acknowledged} was acknowledged");
+            }
+        });
+    }
+
+    /// Starts a backup on `host` in the background. Failures are ignored, but a backup must have all writes that were
+    /// acknowledged before it began.
+    fn back_up(&mut self, host: HostId) {
+        let acknowledged = self.clients.history.acknowledged();
+        self.spawn(host, |replica| async move {
+            if replica.node.prepare_backup(Instant::now() + CALL_TIMEOUT).await.is_ok()
+                && let Ok(snapshot) = replica.node.take_snapshot().await
+            {
+                let revision = snapshot.manifest().revision;
+                assert!(revision >= acknowledged.0, "a backup ends at {revision}, but {acknowledged} was acknowledged");
             }
         });
     }

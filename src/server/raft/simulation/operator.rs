@@ -1,6 +1,8 @@
 //! The operator's commands that change a simulated cluster.
+//!
+//! Every confirmed change of members is checked to have been applied, which means that no later leader can undo it.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use remuda_registry::ReplicaId;
@@ -13,25 +15,39 @@ use crate::raft::node::Node;
 /// How often a command is tried before the scenario fails.
 const MAX_ATTEMPTS: usize = 100;
 
+/// Asks `node` to add the empty replica on `host`. Returns `true` if it confirms that.
+pub(super) async fn try_to_add(node: Node, host: HostId) -> bool {
+    let result = node.add_replicas(&[endpoint_of(host)]).await;
+    tracing::info!(?result, "ADD");
+    for id in result.iter().flatten() {
+        assert!(is_applied_member(&node, *id), "the addition of replica {id} was confirmed before it was committed");
+    }
+    result.is_ok()
+}
+
+/// Asks `node` to remove a member. Returns `true` if it confirms that.
+pub(super) async fn try_to_remove(node: Node, id: ReplicaId, timeout: Duration) -> bool {
+    let result = node.remove_replica(id, Instant::now() + timeout).await;
+    tracing::info!(?result, "REMOVE");
+    let is_premature = result.is_ok() && is_applied_member(&node, id);
+    assert!(!is_premature, "the removal of replica {id} was confirmed before it was committed");
+    result.is_ok()
+}
+
+fn is_applied_member(node: &Node, id: ReplicaId) -> bool {
+    node.shared().membership().get_node(&id.0).is_some()
+}
+
 impl Cluster {
     /// Adds the empty replica that runs on `host` to the cluster, and retries until the leader confirms that.
     pub(super) fn add_replica(&mut self, host: HostId) {
-        self.retry("the addition", |cluster, leader| {
-            let result =
-                cluster.call(leader, |replica| async move { replica.node.add_replicas(&[endpoint_of(host)]).await });
-            tracing::info!(leader, ?result, "ADD");
-            result.is_ok()
-        });
+        self.retry("the addition", |cluster, leader| cluster.call(leader, |replica| try_to_add(replica.node, host)));
     }
 
     /// Removes a member, and retries until the leader confirms that.
     pub(super) fn remove_replica(&mut self, id: ReplicaId) {
         self.retry("the removal", |cluster, leader| {
-            let result = cluster.call(leader, |replica| async move {
-                replica.node.remove_replica(id, Instant::now() + ms(3_000)).await
-            });
-            tracing::info!(leader, ?result, "REMOVE");
-            result.is_ok()
+            cluster.call(leader, |replica| try_to_remove(replica.node, id, ms(3_000)))
         });
     }
 

@@ -75,6 +75,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ("power_fails_at_any_sync", storage::power_fails_at_any_sync),
     ("reverted_follower", storage::reverted_follower),
     ("changing_machines", machines::changing_machines),
+    ("repeated_change", administration::repeated_change),
 ];
 
 /// The scenarios that run only if they are named.

@@ -22,8 +22,19 @@ async fn cancelled_calls_do_not_close_the_connection() {
     let peer = port.to_string();
     let client = String::new();
     let cluster = String::new();
-    let me =
-        Introduction { identity, cluster, empty: true, removed: false, peer, client, process: 1, founds_alone: false };
+    let me = Introduction {
+        identity,
+        cluster,
+        empty: true,
+        removed: false,
+        peer,
+        client,
+        process: 1,
+        founds_alone: false,
+        requires_accounts: false,
+        replaced_clusters: Vec::new(),
+        history_files: Vec::new(),
+    };
     let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());
     let (_stop, stopping) = mpsc::channel(1);
     tokio::spawn(serve(listener, Acceptor::default(), service, stopping));

@@ -63,7 +63,19 @@ async fn starting_replica_is_not_reported_as_having_data() {
     let removed = false;
     let process = 4;
     let founds_alone = false;
-    let me = Introduction { identity, cluster: cluster_id, empty, removed, peer, client, process, founds_alone };
+    let me = Introduction {
+        identity,
+        cluster: cluster_id,
+        empty,
+        removed,
+        peer,
+        client,
+        process,
+        founds_alone,
+        requires_accounts: false,
+        replaced_clusters: Vec::new(),
+        history_files: Vec::new(),
+    };
     let service = Service::new(Arc::new(ArcSwap::from_pointee(me)), NodeSlot::default());
     let (_stop, stopping) = mpsc::channel(1);
     tokio::spawn(serve(listener, Acceptor::default(), service, stopping));

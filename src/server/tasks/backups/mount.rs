@@ -19,11 +19,12 @@ use remuda_daemon::io_errors::if_present;
 const MOUNT_RECORD_FILE: &str = "backup-mount";
 
 /// Checks that the file system that held `backup_dir` at earlier backups has not been unmounted. Records the current
-/// mount point in `data_dir` for the next check, unless both directories are on the same file system.
+/// mount point in `data_dir` for the next check, unless both directories are on the same file system. Returns `true` if
+/// they are on different ones.
 ///
 /// # Errors
 /// The mount is missing, or the record cannot be read or written.
-pub(super) fn check_still_mounted(backup_dir: &Path, data_dir: &Path) -> io::Result<()> {
+pub(super) fn check_still_mounted(backup_dir: &Path, data_dir: &Path) -> io::Result<bool> {
     let record = data_dir.join(MOUNT_RECORD_FILE);
     let current = mount_point(backup_dir)?;
     let on_data_disk = fs::metadata(backup_dir)?.dev() == fs::metadata(data_dir)?.dev();
@@ -42,7 +43,8 @@ pub(super) fn check_still_mounted(backup_dir: &Path, data_dir: &Path) -> io::Res
             AtomicFile { path: &record, temporary: &temporary, mode: 0o600, synced: Durability::ContentAndName }
                 .write(&content)
         }
-    }
+    }?;
+    Ok(!on_data_disk)
 }
 
 /// Returns `true` if the backup directory's file system appears to be unmounted: the directory is now on the replica's

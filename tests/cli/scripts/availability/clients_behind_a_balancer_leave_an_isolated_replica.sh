@@ -21,7 +21,8 @@ export REMUDA_ENDPOINTS=127.0.0.10:7400
 trap '{ kill -KILL $(jobs -p); wait; } 2> /dev/null' EXIT
 
 for i in 1 2 3; do
-  printf '%s\n' "data_dir = '$HOME/replica-$i'" \
+  # The balancer rewrites addresses, so a replica cannot find its callers' sockets.
+  printf '%s\n' "data_dir = '$HOME/replica-$i'" 'access.required = false' \
     "cluster = ['1=127.0.0.1:7401,7400', '2=127.0.0.2:7401,7400', '3=127.0.0.3:7401,7400']" \
     "listen = { client = '127.0.0.$i:7400', peer = '127.0.0.$i:7401', admin = '127.0.0.$i:7402' }" > $i.toml
   # The firewall recognizes a replica's packets by its group.

@@ -3,6 +3,7 @@
 #: use enter
 #: requires is_root
 #: requires has_namespaces
+#: env SUDO_UID=4321
 #: dev --workers 0
 
 share_executables

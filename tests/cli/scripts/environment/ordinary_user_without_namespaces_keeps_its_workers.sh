@@ -5,7 +5,7 @@
 
 # Starts an agent as `nobody` with one worker. It has its own /var/tmp and /dev/shm, and sees only its own files in /tmp.
 unprivileged_agent() {
-  WORKERS=0 dev --root off
+  SUDO_UID=65534 WORKERS=0 dev --root off
   for directory in /mnt /var/tmp /dev/shm; do mount -t tmpfs -o mode=1777 private $directory; done
   touch /mnt/remuda; mount --bind "$(realpath ~/bin/remuda)" /mnt/remuda
   printf '%s\n' "endpoints = ['$REMUDA_ENDPOINTS']" 'state_dir = "/mnt/state"' "$(worker default w-1)" > /mnt/agent.toml

@@ -13,9 +13,9 @@ for name in stopped removed rotated ordinary successor; do account $name --role 
 for name in stopped removed rotated; do by $name start_holder $name --ttl 24s; holders[$name]=$!; done
 by ordinary remuda run --pool default --ttl 24s -- sh -c 'echo up; sleep 60' &> ordinary.log & holders[ordinary]=$!
 when 'grep up ordinary.log'; mv ~/successor.token ~/rotated.token
-for name in rotated removed ordinary; do quiet remuda account remove $name; done
+for name in rotated removed ordinary; do quiet remuda account remove $name --keep-jobs; done
 remuda account remove stopped --stop > /dev/null
-#> remuda: stopped stopped, but jobs on lease-only workers keep running until their holders notice
+#> remuda: stopped 1 job
 for name in stopped removed ordinary; do wait ${holders[$name]}; echo $? $(grep ^error $name.log); done
 #> 125 error: the lease of pools/db/workers/stopped ended before the job: TOKEN_UNKNOWN{}
 #> 125 error: the lease of pools/db/workers/removed ended before the job: TOKEN_UNKNOWN{}
@@ -33,5 +33,5 @@ grep error rotated.log; remuda jobs rotated | head -n 1; kill ${holders[rotated]
 ## a stored lease can be returned by its holder, but not by another team
 account manual --role client; by manual quiet remuda acquire --pool db/manual --job manual --ttl 5m --wait 1m
 by rotated exits 6 ROLE_MISSING remuda return db/manual --job manual --work-stopped
-quiet remuda account remove manual; by manual remuda return > /dev/null
+quiet remuda account remove manual --keep-jobs; by manual remuda return > /dev/null
 #> returned; an access token is needed to see whether the worker is clean

@@ -57,7 +57,7 @@ init; changed; init --if-missing --tls-name lb.example; changed; init --if-missi
 #> true
 
 # The admin address is remembered.
-changed --admin 127.0.0.2:9100; changed; joins hosts --admin 127.0.0.2; joins hosts; grep -h ^admin node/*.toml
+changed --admin 127.0.0.2:9100; changed; joins hosts --share-machine --admin 127.0.0.2; joins hosts; grep -h ^admin node/*.toml
 #> true
 #> false
 #> admin = "127.0.0.2:7502"

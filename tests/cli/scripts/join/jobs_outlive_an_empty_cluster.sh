@@ -20,7 +20,7 @@ when 'grep started run.log'; quiet remuda backup save backup.tar
 
 # Without the agent, only the attached job's client renews a lease.
 { kill -KILL $agent; wait $agent; } 2> /dev/null
-crash_replica 0; rm -r r0/replica/replica; start_replica 0
+crash_replica 0; rm -r r0/replica r0/replica.history; start_replica 0
 when 'as_owner account create viewer --role viewer --out viewer'
 # With this time to live, a client gives up after 2.5 seconds if its own cluster denies it access.
 renews_again; sleep 3; renews_again
@@ -31,7 +31,7 @@ remuda agent --config host/agent.toml --set drain=true &> host.log &
 when 'grep "cannot join" host.log'; renews_again; kill -CONT $run
 
 crash_replica 0; rm -r r0/replica/replica
-exits 0 'until you have cordoned' remuda backup restore backup.tar --config r0/server.toml > /dev/null; start_replica 0
+exits 0 'work again' remuda backup restore backup.tar --config r0/server.toml > /dev/null; start_replica 0
 for name in attached detached; do
   when "remuda exec -n $name -- touch finish; remuda jobs --all | grep '^$name *succeeded'"
 done

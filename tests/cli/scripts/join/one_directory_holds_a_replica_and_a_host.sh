@@ -20,7 +20,8 @@ invite once --uses 1; invite brief --expires 1s; refused 2 remuda join me --dir 
 refused 2 remuda join once --dir node --pool gpu
 #> error: the invite does not cover the pool gpu, only ci
 
-start once --workers 2 --listen 127.0.0.1:$((FIRST_PORT + 101)); remuda run --pool ci --wait 30s -- echo hello
+exits 2 "is a replica already" remuda join once --dir node
+start once --share-machine --workers 2 --listen 127.0.0.1:$((FIRST_PORT + 101)); remuda run --pool ci --wait 30s -- echo hello
 #> hello
 remuda worker list -o jsonl | wc -l
 #> 2

@@ -12,7 +12,7 @@ crash_replica 0; start_replica 0; when 'remuda pool list'
 for directory in r1 reinstalled; do exits 2 'has a newer certificate' remuda join outdated --dir $directory; done
 
 quiet remuda cluster init prod "$(address 0)" "$(address 1)" --change
-quiet exits 0 'takes no backups' remuda join "$(bundle 1)" --dir reinstalled; join_replica 1
+quiet exits 0 'keeps its backups on its data disk' remuda join "$(bundle 1)" --dir reinstalled; join_replica 1
 #> [exit 0]
 
 ## a certificate that cannot be read does not make the bundle current

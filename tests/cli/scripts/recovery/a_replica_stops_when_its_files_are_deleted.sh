@@ -5,7 +5,7 @@
 ## the files are deleted, or replaced with a copy
 for damage in 'rm -r log' 'rm -r state' 'cp log/journal copy; mv copy log/journal' 'rm store' \
   'rm log/rows/CURRENT' 'rm log/rows/MANIFEST-*' 'rm state/db-*/*.sst'; do
-  rm -rf 1; create_cluster 1; (cd 1/replica; eval "$damage")
+  rm -rf 1 1.history; create_cluster 1; (cd 1/replica; eval "$damage")
   wait ${REPLICAS[1]} || grep -om1 'replica/[^ ]* was deleted or replaced' 1.log
 done
 #> replica/log/{} was deleted or replaced
@@ -26,7 +26,7 @@ rm 1/replica/log/journal; start_replicas 1; await_replicas 1; pool_names
 
 ## a tool rotates the .log files, shortly before the replica stops
 for rotate in 'mv $file ${file%.log}.1.log; touch $file' ': > $file'; do
-  rm -rf 1; create_cluster 1; create_pools a
+  rm -rf 1 1.history; create_cluster 1; create_pools a
   for file in 1/replica/log/rows/*.log; do when "test -s $file"; eval "$rotate"; done
   create_pools b; stop_replicas TERM 1; grep -om1 'saved the entries' 1.log || exit
   start_replicas 1; await_replicas 1; pool_names; stop_replicas KILL 1

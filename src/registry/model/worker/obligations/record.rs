@@ -137,6 +137,20 @@ impl Obligation {
         Self { kind, source, audit, deadline: None, uncordon_ends: UncordonEnds::Never }
     }
 
+    /// Builds a record from the description that its worker's agent has stored.
+    pub fn reported(kind: ObligationKind, source: Source, audit: AuditInfo, ends_with_uncordon: bool) -> Self {
+        let mut record = Self::new(kind, source, audit);
+        if ends_with_uncordon && record.kind.is_order() && !record.ends_with_uncordon() {
+            record.uncordon_ends = UncordonEnds::UntilCarriedOut;
+        }
+        record
+    }
+
+    /// Returns `true` if a restore could lose this record, and no new cleaning or check would find its cause again.
+    pub fn must_outlive_restore(&self) -> bool {
+        self.is_operators_order() || self.kind.is_declaration() || self.kind == ObligationKind::Quarantine
+    }
+
     /// Builds the record of a job's declaration. `job` is `None` if the job is not known.
     pub(crate) fn declaration(declared: Declaration, job: Option<&JobId>, at: LogTime) -> Self {
         let kind = match declared {

@@ -383,7 +383,23 @@ impl Chaos {
         Command::UpdatePool { pool: pool(number), spec: Box::new(spec), etag, actor: "test".into() }
     }
 
+    /// Builds an agent's report of one obligation from before a restore, without using random numbers for its kind.
+    fn restored_obligations(&mut self) -> Option<Command> {
+        use remuda_registry::worker::{AuditInfo, Obligation, ObligationKind as Kind, Source};
+
+        let kinds = [Kind::Cordon, Kind::Drain, Kind::Maintenance, Kind::Hold, Kind::Retirement, Kind::Broken];
+        let kind = kinds[usize::try_from(self.seq / 8).unwrap() % kinds.len()].clone();
+        let source = if kind == Kind::Broken { Source::Job } else { Source::Worker };
+        let audit = AuditInfo { actor: "test".into(), reason: "".into(), at: Default::default() };
+        let worker = self.worker(&[StateKind::Cleaning, StateKind::Busy, StateKind::Maintenance])?;
+        let obligations = vec![Obligation::reported(kind, source, audit, false)];
+        Some(Command::RestoreObligations { session: worker.session?, worker: worker.id, obligations })
+    }
+
     pub(super) fn recheck(&mut self) -> Option<Command> {
+        if self.bench.state.feature_level() >= limits::REVOCATIONS_LEVEL && self.seq.is_multiple_of(8) {
+            return self.restored_obligations();
+        }
         let worker = self.worker(&[StateKind::Available, StateKind::Ready])?;
         let (worker, token) = (worker.id, worker.token);
         let only_checks = self.bench.state.feature_level() >= limits::IDLE_HEALTH_LEVEL && self.rng.chance(400);
@@ -467,9 +483,16 @@ impl Chaos {
         Request { mark: Some(mark), command: self.acquire() }
     }
 
+    /// Ends the wait for a former holder. If no worker waits, sometimes stops a lease-only job, so that one does.
     pub(super) fn confirm_stopped(&self) -> Option<Command> {
         let state = &self.bench.state;
-        let worker = state.workers().find(|worker| state.handover(&worker.id).is_some())?.id.clone();
+        let Some(worker) = state.workers().find(|worker| state.handover(&worker.id).is_some()) else {
+            let leased = state.workers_of(&agent(LEASE_ONLY_AGENT)).find(|worker| worker.lease().is_some());
+            let leased = leased.filter(|_| self.bench.revision % 24 == 4)?;
+            let job = remuda_registry::job::LiveJob::Running(leased.id.clone(), leased.token);
+            return Some(Command::StopJob { job, actor: "test".into(), reason: "".into() });
+        };
+        let worker = worker.id.clone();
         let operation = Operation::ConfirmStopped { deadline: None };
         Some(Command::Operate { worker, operation, actor: "test".into(), reason: "".into(), etag: None })
     }
@@ -504,6 +527,9 @@ impl Chaos {
         let is_agent = self.accounts.is_multiple_of(2);
         let account = if is_agent { AccountId::of_agent(&agent(number)) } else { format!("account-{number}").into() };
         if self.accounts % 60 >= 45 && (!is_agent || number >= AGENTS) {
+            if self.bench.state.feature_level() >= limits::REVOCATIONS_LEVEL && self.accounts % 60 >= 52 {
+                return Command::RevokeAccount { account, stops_jobs: true, actor: "test".into() };
+            }
             return Command::RemoveAccount { account };
         }
 

@@ -70,6 +70,7 @@ fn counters_grow_whichever_backups_are_restored_in_whichever_order() {
             clock_ms += 10 << chaos.rng.below(20);
             let has_estimate = chaos.rng.below(3) == 0;
             let new = NewCluster {
+                replaces: Vec::new(),
                 id: format!("restore-{round}").into(),
                 replica: ReplicaId(1),
                 revision: state.revision(),

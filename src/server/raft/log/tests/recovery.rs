@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
@@ -62,36 +62,6 @@ fn evicted_entries_are_read_from_disk() {
         drop((store, reader));
         let mut store = LogStore::open(directory.path(), &small).unwrap();
         assert_eq!(Model::of(&mut store).await, Model::after(&ops));
-    });
-}
-
-#[test]
-fn compaction_is_deferred_only_during_startup() {
-    let (directory, store) = new_store();
-    drop(store);
-    let starts = LogOptions { write_buffer: 64 << 10, ..LogOptions::default() };
-    let settled = LogOptions { settles_in: Duration::ZERO, ..starts.clone() };
-    let files = |store: &LogStore| {
-        let files = store.inner.db.property_value("rocksdb.num-files-at-level0").unwrap();
-        files.and_then(|count| count.parse::<u32>().ok()).expect("RocksDB counts its files")
-    };
-
-    runtime().block_on(async {
-        let mut store = LogStore::open(directory.path(), &starts).unwrap();
-        let mut appends = (0..1_000).map(|index| Op::Append(vec![entry(1, index, 20_000)]));
-        while files(&store) < 10 {
-            let append = appends.next().expect("files accumulate while a replica starts");
-            run(&mut store, &[append], |_| {}).await;
-        }
-        drop(store);
-
-        let mut store = LogStore::open(directory.path(), &settled).unwrap();
-        run(&mut store, &[appends.next().unwrap()], |_| {}).await;
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while files(&store) >= 4 {
-            assert!(Instant::now() < deadline, "{} files are not merged", files(&store));
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
     });
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use openraft::async_runtime::watch::WatchReceiver as _;
 use remuda_registry::ReplicaId;
 
 use super::{MAX_GAP, Observation, random_ms};
@@ -10,6 +11,7 @@ use crate::raft::simulation::clients::padding;
 use crate::raft::simulation::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::raft::simulation::faults::Fault;
 use crate::raft::simulation::network::{Link, with_interface};
+use crate::raft::simulation::operator::{try_to_add, try_to_remove};
 use crate::raft::simulation::{disk, ms};
 
 /// Simulates a leadership transfer while the leader's disk is slow or a follower is faulty, and checks that the
@@ -56,9 +58,7 @@ pub(super) fn membership(cluster: &mut Cluster) {
     let fault = Fault::random();
     cluster.clients.unreachable.insert(removed);
     cluster.may_discard.insert(removed);
-    let first_attempt = cluster.spawn(leader, |replica| async move {
-        replica.node.remove_replica(ReplicaId(removed), Instant::now() + WAIT_TIMEOUT).await
-    });
+    let first_attempt = cluster.spawn(leader, |replica| try_to_remove(replica.node, ReplicaId(removed), WAIT_TIMEOUT));
     cluster.run_for(random_ms(0..40));
     cluster.inject(leader, fault);
     cluster.run_for(random_ms(0..1_000));
@@ -91,9 +91,7 @@ pub(super) fn uncommitted_removal(cluster: &mut Cluster) {
     cluster.may_discard.insert(removed);
     cluster.serving().into_iter().for_each(|host| disk::configure(host, |disk| disk.sync_delay = ms(100)));
 
-    let removal = cluster.spawn(leader, |replica| async move {
-        replica.node.remove_replica(ReplicaId(removed), Instant::now() + WAIT_TIMEOUT).await
-    });
+    let removal = cluster.spawn(leader, |replica| try_to_remove(replica.node, ReplicaId(removed), WAIT_TIMEOUT));
     cluster.run_until("the leader has proposed the final membership", WAIT_TIMEOUT, |cluster| {
         cluster.inspect(leader, |node| !node.voters().contains(&ReplicaId(removed)))
     });
@@ -105,6 +103,52 @@ pub(super) fn uncommitted_removal(cluster: &mut Cluster) {
 
     cluster.run_until("the removal is final", WAIT_TIMEOUT, |cluster| removal.is_finished() && !is_member(cluster));
     cluster.kill(removed);
+}
+
+/// Repeats a change of members at a leader that has lost its quorum since it put the change into its log.
+pub(super) fn repeated_change(cluster: &mut Cluster) {
+    let (leader, followers) = cluster.start();
+    let adds = rand::random_bool(0.5);
+    let subject = if adds { cluster.founders + 1 } else { followers[0] };
+    let attempt = |cluster: &mut Cluster| {
+        cluster.spawn(leader, |replica| async move {
+            if adds {
+                try_to_add(replica.node, subject).await
+            } else {
+                try_to_remove(replica.node, ReplicaId(subject), WAIT_TIMEOUT).await
+            }
+        })
+    };
+    let member_count = |cluster: &Cluster| {
+        cluster.inspect(leader, |node| node.raft().metrics().borrow_watched().membership_config.nodes().count())
+    };
+
+    if adds {
+        cluster.start_replica(subject);
+        cluster.run_for(ms(500));
+    } else {
+        cluster.clients.unreachable.insert(subject);
+        cluster.may_discard.insert(subject);
+    }
+    cluster.serving().into_iter().for_each(|host| disk::configure(host, |disk| disk.sync_delay = ms(100)));
+    let before = member_count(cluster);
+    let first = attempt(cluster);
+    cluster.run_until("the change is in the leader's log", WAIT_TIMEOUT, |cluster| member_count(cluster) != before);
+
+    followers.iter().for_each(|host| cluster.inject(*host, Fault::Isolated));
+    first.abort();
+    let second = attempt(cluster);
+    cluster.run_until("the repeated change ends", WAIT_TIMEOUT, |_| second.is_finished());
+
+    followers.iter().for_each(|host| cluster.repair(*host, Fault::Isolated));
+    cluster.serving().into_iter().for_each(|host| disk::configure(host, |disk| disk.sync_delay = ms(0)));
+    if adds {
+        cluster.add_replica(subject);
+        cluster.wait_until_all_vote();
+    } else {
+        cluster.remove_replica(ReplicaId(subject));
+        cluster.kill(subject);
+    }
 }
 
 /// Checks that a new replica does not vote before it has caught up, which takes several seconds.
