@@ -225,15 +225,18 @@ impl Backups {
 
     /// Deletes old backups from the data directory whenever its disk runs short of space.
     async fn give_way_to_data(&self) {
+        if !self.directory.is_default {
+            return std::future::pending().await;
+        }
+
         let mut ticks = ticks::aligned_interval(POLL_INTERVAL);
-        while self.directory.is_default {
+        loop {
             ticks.tick().await;
             let _writing = self.writing.lock().await;
             let cluster = self.node.cluster_id();
             // The next backup reports any problem with the directory.
             let _ = self.in_directory(move |directory| directory.make_room(&cluster, 0)).await;
         }
-        std::future::pending().await
     }
 
     /// Runs `work` on a thread that may block on the backup directory.

@@ -5,7 +5,7 @@ unset REMUDA_ENDPOINTS
 ip link set lo up
 public=$(mktemp -d)
 trap 'kill $(jobs -p) 2> /dev/null; wait; umount $public; rmdir $public' EXIT
-mount -t tmpfs -o mode=755 public $public
+mount -t tmpfs -o mode=755 public "$public"
 admin_port=http://127.0.0.1:7402
 
 # as_user UID ARGUMENT...: runs `remuda` as a user who has no token.
@@ -38,7 +38,7 @@ create_accounts() {
 setup_dev() {
   remuda dev --data-dir dev --workers 1 --root off > ready 2> dev.log &
   when 'grep ready ready'
-  export REMUDA_ENDPOINTS=$(head -n 1 ready)
+  REMUDA_ENDPOINTS=$(head -n 1 ready); export REMUDA_ENDPOINTS
   pool=default backups=dev/replica-1/backups
 }
 
@@ -53,7 +53,7 @@ setup_bundle() {
   XDG_CONFIG_HOME=$PWD/config quiet remuda cluster init prod 127.0.0.1
   quiet remuda join 127.0.0.1.bundle --dir r
   remuda server --config r/server.toml &> r.log &
-  cp r/ca.pem $public; chmod 644 $public/ca.pem
+  cp r/ca.pem "$public"; chmod 644 "$public"/ca.pem
   export REMUDA_ENDPOINTS=127.0.0.1:7400 REMUDA_CACERT=$public/ca.pem
   backups=r/replica/backups
   create_accounts "$PWD/r/replica"
@@ -76,8 +76,8 @@ start_container() {
 # use_host_names NAME...: resolves each name, in which % stands for 0 to 2 or # for 1 to 3, to the containers' addresses.
 use_host_names() {
   local id names
-  for id in 1 2 3; do names="${*//#/$id}"; echo "10.9.0.$id ${names//%/$((id - 1))}"; done > $public/hosts
-  mount --bind $public/hosts /etc/hosts
+  for id in 1 2 3; do names="${*//#/$id}"; echo "10.9.0.$id ${names//%/$((id - 1))}"; done > "$public"/hosts
+  mount --bind "$public"/hosts /etc/hosts
 }
 
 setup_compose() {
@@ -105,7 +105,7 @@ setup_kubernetes() {
     start_container $id server.toml REMUDA_SERVER__ADVERTISE__PEER=remuda-$((id - 1)).remuda:7401 \
       REMUDA_SERVER__ADVERTISE__CLIENT=remuda-$((id - 1)).remuda.remuda.svc:7400
   done
-  cp certs/ca.pem $public; chmod 644 $public/ca.pem
+  cp certs/ca.pem "$public"; chmod 644 "$public"/ca.pem
   export REMUDA_ENDPOINTS=remuda-0.remuda.remuda.svc:7400 REMUDA_CACERT=$public/ca.pem no_proxy='*'
   admin_port=https://remuda-0.remuda:7402
   create_accounts "$PWD/volume-1/remuda/replica"
@@ -119,11 +119,11 @@ check() {
   remuda cluster status | sed -n 's/^accounts  */accounts: /p'
   echo "user: $(as_user 4711 pool list 2>&1 | grep -om1 'TOKEN_NEEDED\|^POOL')"
   [ -z "$admin_port" ] || echo "pages: $(for page in livez metrics log api/live; do page_status 4711 /$page; echo; done | xargs)"
-  echo "job: $(remuda run --pool $pool --wait 1m -e REMUDA_ENDPOINTS="$REMUDA_ENDPOINTS" -- sh -c \
+  echo "job: $(remuda run --pool "$pool" --wait 1m -e REMUDA_ENDPOINTS="$REMUDA_ENDPOINTS" -- sh -c \
     "cat > remuda; chmod +x remuda; printf '%s' \"\$0\" > ca.pem; ./remuda ${REMUDA_CACERT:+--ca ca.pem} pool list" \
     "$(cat "${REMUDA_CACERT:-/dev/null}")" < ~/bin/remuda 2>&1 | grep -om1 'TOKEN_NEEDED\|^POOL')"
 
   when "ls $backups/*.tar"
   printf '%s\n' "data_dir = 'drill'" "cluster = ['1=127.0.0.1:7901']" "listen.peer = '127.0.0.1:7901'" > drill.toml
-  quiet remuda backup restore $backups --config drill.toml && echo 'backup: restored'
+  quiet remuda backup restore "$backups" --config drill.toml && echo 'backup: restored'
 }

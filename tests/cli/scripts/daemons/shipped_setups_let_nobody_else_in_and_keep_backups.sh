@@ -4,6 +4,7 @@
 #: timeout 180
 #: use basics
 
+# shellcheck source=/dev/null
 . "$HELPERS/shipped_setups.sh"
 
 ## remuda dev

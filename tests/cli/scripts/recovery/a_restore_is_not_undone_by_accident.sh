@@ -3,7 +3,7 @@
 #: use recovery
 #: timeout 180
 
-cluster_id() { remuda cluster status -o json "$@" | jq -r .header.clusterId; }
+cluster_id() { remuda cluster status -o json | jq -r .header.clusterId; }
 # restore FILE: replaces the cluster of replica 1 by a backup.
 restore() {
   stop_replicas KILL 1; mv 1/replica "$(mktemp -d -p .)"
