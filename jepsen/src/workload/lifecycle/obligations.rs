@@ -201,7 +201,8 @@ pub(super) async fn long_absence(stage: &mut Stage) -> Step {
     ];
     let workers: Vec<_> = cases.iter().map(|(worker, ..)| *worker).chain(["ordinary"]).collect();
     let retention = Some(v1::RetentionSettings { lost: Some(SHORT), retired: Some(SHORT), ..Default::default() });
-    stage.create(v1::PoolSpec { retention, ..Stage::settings() }, &workers).await?;
+    // If "stays" first appeared while "broken" is missing, it would inherit the report of damage.
+    stage.create(v1::PoolSpec { retention, ..Stage::settings() }, &[&workers[..], &["stays"]].concat()).await?;
 
     for (worker, obligation, _) in cases {
         stage.lease(worker, "").await?;
