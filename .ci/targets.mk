@@ -64,6 +64,14 @@ test-cleanup:
 	cargo build --profile test --workspace --test cleanup --bin remuda --bin remuda-supervisor
 	cargo test --workspace --test cleanup -- --ignored --nocapture
 
+## Run the agent's unit and the cleaning tests under systemd with cgroup v2, in QEMU; as root (ONLY='TEST TEST')
+test-vm:
+	.ci/deps integration
+	.ci/deps vm
+	cargo build --profile test --workspace --test cleanup --bin remuda --bin remuda-supervisor
+	tests/vm/test "$(TARGET)/debug" \
+	  "$$(cargo test --workspace --test cleanup --no-run --message-format=json | jq -r 'select(.profile.test).executable')" $(ONLY)
+
 ## Test the console in Chromium, with failures and 10,000 workers (SECONDS=600, SHOTS=DIR)
 test-console: SECONDS ?= 600
 test-console:
@@ -226,6 +234,6 @@ optimized:
 	packaging/optimized "$(TARGET)"
 
 .PHONY: test-long check-docs check-macos golden deps demo-operations test-clusters test-upgrades \
-  test-cleanup test-console test-runners test-roots test-release test-package test-containers test-kubernetes \
+  test-cleanup test-vm test-console test-runners test-roots test-release test-package test-containers test-kubernetes \
   test-deployments test-mutants test-raft-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants \
   bench-returns bench-growth bench-jobs bench-hosts bench-projects bench-relay bench-delete optimized
