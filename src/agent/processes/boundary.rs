@@ -59,6 +59,14 @@ impl ProcessScan {
     pub(super) fn is_empty(&self) -> bool {
         self.processes.is_empty() && self.supervisors.is_empty()
     }
+
+    /// Returns the processes of the command that `supervisor` runs.
+    pub(super) fn processes_of(&self, supervisor: Id) -> Vec<Process> {
+        let supervisors = self.supervisors.iter().filter_map(|id| process::read(id.pid).ok()?);
+        let tree: Vec<_> = supervisors.chain(self.processes.iter().cloned()).collect();
+        let descendants = process::descendants(&tree, &[supervisor]);
+        self.processes.iter().filter(|it| descendants.contains(&it.id)).cloned().collect()
+    }
 }
 
 impl ProcessSearchScope {

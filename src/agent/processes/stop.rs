@@ -259,27 +259,32 @@ impl<'a> JobTermination<'a> {
         if process_scan.is_empty() || is_obsolete() {
             return Ok(process_scan);
         }
-        self.wake_up(&process_scan)?;
 
-        let mut is_tearing_down = false;
-        let mut job_teardown = None;
-        for execution in self.scope.executions()? {
-            let Some(teardown) = Teardown::in_progress(&execution.records()) else { continue };
-            is_tearing_down = true;
-            self.terminated.extend(teardown.participants(&process_scan.processes));
-            if execution.execution_id().is_none() {
+        let mut earlier = Vec::new();
+        let mut commands = self.scope.supervisor_records()?;
+        commands.retain(|(_, record)| process_scan.supervisors.contains(&record.supervisor));
+        for (execution, record) in &commands {
+            let Some(teardown) = Teardown::read(&execution.records()) else { continue };
+            let participants = teardown.participants(&process_scan.processes_of(record.supervisor));
+            if !participants.is_empty() {
                 grace = grace.max(teardown.time_left().min(MIN_GRACE_PERIOD));
-                job_teardown = Some(teardown);
+                self.terminated.extend(participants);
+                earlier.push((record.supervisor, teardown));
             }
         }
-        let has_used_up_grace = |process_scan: &ProcessScan| {
-            job_teardown.as_ref().filter(|teardown| teardown.time_left().is_zero()).is_some_and(|teardown| {
-                let participants = teardown.participants(&process_scan.processes);
-                process_scan.processes.iter().all(|process| participants.contains(&process.id))
-            })
+        let has_used_up_grace = |scan: &ProcessScan| {
+            let overdue = earlier.iter().filter(|(_, teardown)| teardown.time_left().is_zero());
+            let count: usize = overdue.map(|(id, teardown)| teardown.participants(&scan.processes_of(*id)).len()).sum();
+            count > 0 && count == scan.processes.len()
         };
 
+        // The supervisors must know of the teardown by the time their commands exit.
         let grace = grace_within(grace, self.control.time_left());
+        for (execution, _) in &commands {
+            Teardown::begin(&execution.records(), &[], grace, |_| true).save(&execution.records());
+        }
+        self.wake_up(&process_scan)?;
+
         let started = Instant::now();
         let mut backoff = Backoff::new();
         let mut may_signal = true;
@@ -292,11 +297,7 @@ impl<'a> JobTermination<'a> {
 
             // Until a teardown begins, a new process can only have been forked just before its parent was terminated.
             if may_signal {
-                let handlers = self.terminate_each(&process_scan)?;
-                may_signal = handlers.is_empty() && !is_tearing_down;
-                if !may_signal && let Some(lease) = self.scope.leases()?.pop() {
-                    Teardown::begin(&lease.folder(), handlers, grace - elapsed, true).save(&lease.folder());
-                }
+                may_signal = self.terminate_each(&process_scan)?.is_empty() && earlier.is_empty();
             }
 
             self.wait_for_exits(&process_scan, &mut backoff)?;

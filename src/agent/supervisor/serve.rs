@@ -11,7 +11,8 @@
 //!   writing it.
 //! * Either all of the job's output is in the streams before `exit.json` is written, or that record says that a process
 //!   kept the output open.
-//! * After a signal that asks the job to end, `exit.json` waits for its recipients or for the end of the grace period.
+//! * After a signal that asks the job to end, `exit.json` waits until the job is empty or the grace period is
+//!   over. Daemons that the signal has not reached do not count.
 //! * A job whose lease has already been stopped is never started.
 
 mod signalling;
@@ -119,8 +120,10 @@ struct Supervisor {
     timeout: Option<TimeoutTimer>,
     /// The time that the job gets to end after a signal.
     grace: Duration,
-    /// The teardown that a forwarded signal has begun.
+    /// The teardown that a forwarded signal has begun, or for which the job's exit waits.
     teardown: Option<Teardown>,
+    /// A live participant of that teardown. Watching it is cheaper than scanning for all of them.
+    awaited: Option<process::Id>,
     skips_late_output: bool,
     ending: Option<EndingJob>,
     /// The job's exit status, until it has been written to disk.
@@ -159,6 +162,7 @@ impl Supervisor {
             timeout: None,
             grace: spec.stop_grace.max(MIN_GRACE_PERIOD),
             teardown: None,
+            awaited: None,
             skips_late_output: spec.skips_late_output,
             ending: None,
             pending_exit: None,
@@ -257,7 +261,7 @@ impl Supervisor {
 
         loop {
             let is_childless = self.reap()?;
-            let deadline = self.enforce_timeout(is_childless).or_else(|| self.wait_for_teardown());
+            let deadline = self.enforce_timeout(is_childless).or_else(|| self.wait_for_teardown(is_childless));
             let deadline = deadline.or_else(|| self.finish_if_output_has_ended());
             if is_childless && self.ending.is_none() && self.pending_exit.is_none() {
                 // A background process may have written something just before it exited.
@@ -317,6 +321,7 @@ impl Supervisor {
         assert!(!self.exited, "a job ends once");
         self.exited = true;
         self.main = None;
+        self.teardown = self.teardown_at_exit(signal);
         self.input.close();
         self.out.drain();
         self.err.drain();

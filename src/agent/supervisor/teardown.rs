@@ -1,9 +1,8 @@
-//! Records that a command's processes have been asked to end, so that they get no second signal or grace period.
+//! Records that a command has been asked to end, so that its processes get one signal and one grace period.
 //!
-//! Whoever sends the first signal writes the record: the supervisor for a client's signal or a timeout, and the agent
-//! when the lease ends. The record only matters while one of its recipients is alive.
+//! Whoever sends the first signal writes the record before it: the supervisor for a client's signal or a timeout, and
+//! the agent when the lease ends. Both then wait until the participants are gone or the grace period is over.
 
-use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,44 +12,36 @@ use serde::{Deserialize, Serialize};
 use crate::os::process::{Id, Process};
 use crate::os::{process, record};
 
-const TEARDOWN_FILE: &str = "teardown.json";
+pub(super) const TEARDOWN_FILE: &str = "teardown.json";
 
 /// How long after the grace period a client may take to return the worker. A job that runs for longer than that has
 /// only handled the client's signal, and is signaled again when its lease ends.
 const RETURN_ALLOWANCE: Duration = Duration::from_secs(5);
 
-/// The processes that have received a signal to end, and the end of their grace period.
+/// The grace period of a command, and the processes that its signal has and has not reached.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Teardown {
     recipients: Vec<Id>,
-    /// The processes that were already running when the teardown began, but did not receive its signal.
     #[serde(default)]
     unsignaled: Vec<Id>,
     /// The end of the grace period, on the host's monotonic clock.
     deadline: Duration,
-    /// Whether all processes of the lease were signaled because it has ended.
-    has_lease_ended: bool,
 }
 
 impl Teardown {
-    /// Begins a teardown for the command whose records are in `directory`. If one is already in its grace period, the
-    /// recipients join it.
-    pub(crate) fn begin(directory: &Path, recipients: Vec<Id>, grace: Duration, has_lease_ended: bool) -> Self {
-        let earlier = Self::in_progress(directory).filter(|earlier| !earlier.time_left().is_zero());
-        let mut teardown = earlier.unwrap_or_else(|| Self {
-            recipients: Vec::new(),
-            unsignaled: Vec::new(),
-            deadline: now() + grace,
-            has_lease_ended,
-        });
-        teardown.recipients.extend(recipients);
-        teardown.has_lease_ended |= has_lease_ended;
-        teardown
-    }
-
-    /// Records that the first signal does not reach these processes, so that they still get SIGTERM later.
-    pub(super) fn leave_out(&mut self, processes: impl Iterator<Item = Id>) {
-        self.unsignaled.extend(processes);
+    /// Begins a teardown for the command whose records are in `directory`, or joins one that is in its grace period.
+    /// `is_reached` says which of the command's `processes` are about to be signaled.
+    pub(crate) fn begin(
+        directory: &Path,
+        processes: &[Process],
+        grace: Duration,
+        is_reached: impl Fn(&Process) -> bool,
+    ) -> Self {
+        let earlier = Self::read(directory).filter(|earlier| !earlier.time_left().is_zero());
+        let mut recipients = earlier.as_ref().map(|earlier| earlier.participants(processes)).unwrap_or_default();
+        recipients.extend(processes.iter().filter(|it| is_reached(it)).map(|it| it.id));
+        let unsignaled = processes.iter().map(|it| it.id).filter(|id| !recipients.contains(id)).collect();
+        Self { recipients, unsignaled, deadline: earlier.map_or_else(|| now() + grace, |earlier| earlier.deadline) }
     }
 
     /// Saves the record. If that fails, as on a full disk, the processes may be signaled again.
@@ -58,16 +49,11 @@ impl Teardown {
         let _ = record::write_unsynced(&directory.join(TEARDOWN_FILE), self);
     }
 
-    /// Returns the unfinished teardown of the command whose records are in `directory`, if there is one.
-    pub(crate) fn in_progress(directory: &Path) -> Option<Self> {
+    /// Returns the current teardown of the command whose records are in `directory`, if there is one.
+    pub(crate) fn read(directory: &Path) -> Option<Self> {
         let file = Some(directory.join(TEARDOWN_FILE)).filter(|file| file.is_file())?;
         let teardown: Self = record::read(&file).ok()??;
-        let is_current = teardown.has_lease_ended || now().saturating_sub(teardown.deadline) < RETURN_ALLOWANCE;
-        (is_current && teardown.has_live_recipient()).then_some(teardown)
-    }
-
-    pub(super) fn has_live_recipient(&self) -> bool {
-        self.recipients.iter().any(|id| process::is_alive(*id))
+        (now().saturating_sub(teardown.deadline) < RETURN_ALLOWANCE).then_some(teardown)
     }
 
     /// Returns what remains of the grace period.
@@ -75,18 +61,12 @@ impl Teardown {
         self.deadline.saturating_sub(now())
     }
 
-    /// Returns those of a job's `processes` that must not be signaled: the recipients and what they have started since.
-    pub(crate) fn participants(&self, processes: &[Process]) -> HashSet<Id> {
-        if self.has_lease_ended {
-            return processes.iter().map(|process| process.id).collect();
-        }
-
-        let unsignaled: Vec<_> = self.unsignaled.iter().copied().filter(|id| !self.recipients.contains(id)).collect();
-        let mut left_out = process::descendants(processes, &unsignaled);
-        left_out.extend(unsignaled);
-
-        let started = process::descendants(processes, &self.recipients).into_iter().filter(|id| !left_out.contains(id));
-        started.chain(self.recipients.iter().copied()).collect()
+    /// Returns all of a command's `processes`, except those that the signal has missed and what they have started.
+    pub(crate) fn participants(&self, processes: &[Process]) -> Vec<Id> {
+        let others: Vec<_> = processes.iter().filter(|it| !self.recipients.contains(&it.id)).cloned().collect();
+        let mut missed = process::descendants(&others, &self.unsignaled);
+        missed.extend(&self.unsignaled);
+        processes.iter().map(|it| it.id).filter(|id| !missed.contains(id)).collect()
     }
 }
 

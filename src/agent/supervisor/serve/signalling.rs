@@ -1,6 +1,7 @@
 //! Signals a supervisor's job, either for a client or after its timeout, and waits for its processes to end.
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use rustix::process::Signal;
@@ -11,7 +12,7 @@ use crate::os::process::Process;
 use crate::os::signals::{deliver_signal, signal_from_number};
 use crate::supervisor::claim::log_line;
 use crate::supervisor::deadlines::LateOutputTimer;
-use crate::supervisor::teardown::Teardown;
+use crate::supervisor::teardown::{TEARDOWN_FILE, Teardown};
 
 impl Supervisor {
     /// Signals the job if it has exceeded its timeout. Returns the time of the next signal, if one may be needed.
@@ -41,12 +42,9 @@ impl Supervisor {
     fn signal_all_processes(&self, signal: Signal) -> io::Result<()> {
         let mut processes = self.job_processes()?;
         if signal == Signal::TERM {
-            for earlier in [&self.folder, &self.lease].into_iter().filter_map(|it| Teardown::in_progress(it)) {
-                let participants = earlier.participants(&processes);
-                processes.retain(|process| !participants.contains(&process.id));
-            }
-            let recipients = processes.iter().map(|process| process.id).collect();
-            Teardown::begin(&self.folder, recipients, self.grace, false).save(&self.folder);
+            let signaled = Teardown::read(&self.folder).map(|it| it.participants(&processes)).unwrap_or_default();
+            Teardown::begin(&self.folder, &processes, self.grace, |_| true).save(&self.folder);
+            processes.retain(|process| !signaled.contains(&process.id));
         }
 
         // Parents usually have lower ids. A shell that saw its child die first would start its next command.
@@ -70,16 +68,9 @@ impl Supervisor {
         // A shell starts background commands with SIGINT ignored. Those get their signal when the lease ends.
         let needs_sigterm = |pid| process::ignores_signal(pid, signal) && !process::ignores_signal(pid, Signal::TERM);
         let group = self.main_id.map(|main| main.pid);
-        let processes = self.job_processes().unwrap_or_default().into_iter();
-        let (recipients, others): (Vec<_>, Vec<_>) =
-            processes.partition(|it| Some(it.group) == group && it.state != b'T' && !needs_sigterm(it.id.pid));
+        let is_reached = |it: &Process| Some(it.group) == group && it.state != b'T' && !needs_sigterm(it.id.pid);
 
-        let is_first = Teardown::in_progress(&self.folder).is_none();
-        let mut teardown =
-            Teardown::begin(&self.folder, recipients.iter().map(|it| it.id).collect(), self.grace, false);
-        if is_first {
-            teardown.leave_out(others.iter().map(|it| it.id));
-        }
+        let teardown = Teardown::begin(&self.folder, &self.job_processes().unwrap_or_default(), self.grace, is_reached);
         // Many programs only reload their settings at SIGHUP, so it does not replace SIGTERM.
         if signal != Signal::HUP {
             teardown.save(&self.folder);
@@ -87,21 +78,49 @@ impl Supervisor {
         self.teardown = Some(teardown);
     }
 
-    /// Delays the job's exit while a teardown outlasts the main process, which may only have been a wrapper. Returns
+    /// Returns the teardown during which the main process has just exited, whoever began it. Returns `None` if the job
+    /// has ended by itself. `signal` is the number of the signal that killed it, if any.
+    pub(super) fn teardown_at_exit(&mut self, signal: i32) -> Option<Teardown> {
+        // The signals of a host that shuts down, and of Ctrl-C at a terminal, reach the job directly.
+        if self.is_host_stopping.load(Ordering::SeqCst) && self.teardown.is_none() {
+            self.begin_teardown(Signal::TERM);
+        } else if signal == Signal::INT.as_raw() && self.input.is_terminal_input() {
+            self.begin_teardown(Signal::INT);
+        }
+
+        let mut known = Teardown::read(&self.folder).into_iter().chain(self.teardown.take());
+        let current = known.find(|teardown| !teardown.time_left().is_zero());
+        if current.is_none() {
+            // The job has outlived any signal, so the processes that it leaves behind need one when the lease ends.
+            let _ = std::fs::remove_file(self.folder.join(TEARDOWN_FILE));
+        }
+        current
+    }
+
+    /// Delays the job's exit until its teardown is over, because the main process may only have been a wrapper. Returns
     /// the time of the next check.
-    pub(super) fn wait_for_teardown(&self) -> Option<Instant> {
+    pub(super) fn wait_for_teardown(&mut self, is_childless: bool) -> Option<Instant> {
         let teardown = self.teardown.as_ref().filter(|_| self.ending.is_some())?;
-        let is_running = !teardown.time_left().is_zero() && teardown.has_live_recipient();
-        is_running.then(|| Instant::now() + limits::TEARDOWN_POLL_INTERVAL)
+        let scan = || teardown.participants(&self.job_processes().unwrap_or_default()).into_iter();
+        let is_alive = |id: &process::Id| process::is_alive(*id);
+
+        self.awaited = if is_childless || teardown.time_left().is_zero() {
+            None
+        } else {
+            // A scan misses the child of a process that forks and exits meanwhile, so an empty one is repeated.
+            self.awaited.filter(is_alive).or_else(|| scan().find(is_alive)).or_else(|| scan().find(is_alive))
+        };
+        self.teardown.take_if(|_| self.awaited.is_none());
+        self.awaited.map(|_| Instant::now() + limits::TEARDOWN_POLL_INTERVAL)
     }
 
     /// Forwards a signal to the job. Once the main process has exited, SIGINT, SIGTERM, SIGHUP and SIGKILL end the wait
-    /// for the job's teardown and remaining output.
+    /// for the job's remaining output. Only SIGKILL ends the wait for its teardown.
     pub(super) fn forward_signal(&mut self, number: u8) {
         match (signal_from_number(number), &mut self.ending) {
-            (Some(Signal::INT | Signal::TERM | Signal::HUP | Signal::KILL), Some(ending)) => {
+            (Some(signal @ (Signal::INT | Signal::TERM | Signal::HUP | Signal::KILL)), Some(ending)) => {
                 ending.timer.expire(Instant::now());
-                self.teardown = None;
+                self.teardown.take_if(|_| signal == Signal::KILL);
             }
             (Some(signal @ (Signal::INT | Signal::TERM | Signal::HUP)), None) if !self.exited => {
                 self.begin_teardown(signal);

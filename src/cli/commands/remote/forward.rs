@@ -93,8 +93,9 @@ pub(crate) async fn forward_io(
     let mut exited = None;
     let mut output_closed = false;
     let mut missing = 0;
+    let mut lost = None;
 
-    loop {
+    let end = loop {
         tokio::select! {
             output = attachment.next(), if waiting.is_none() && exited.is_none() => match output {
                 Some(Ok(Output::Exit(status))) => {
@@ -109,8 +110,8 @@ pub(crate) async fn forward_io(
                     }
                     waiting = Some(output);
                 }
-                Some(Err(error)) => return Err(error.into()),
-                None => return Err(Failure::other("the job's output ended without an exit status")),
+                Some(Err(error)) => break Err(error.into()),
+                None => break Err(Failure::other("the job's output ended without an exit status")),
             },
             reserve_output_slot = reserve_output_slot(outputs.clone()), if waiting.is_some() => {
                 if let (Some(reserve_output_slot), Some(output)) = (reserve_output_slot, waiting.take()) {
@@ -126,17 +127,17 @@ pub(crate) async fn forward_io(
                     tokio::spawn(async move { execution.close_output(stdout, !stdout).await });
                 }
                 (Some(OutputError::Failed(error)), _) => {
-                    return Err(Failure::other(format!(
+                    break Err(Failure::other(format!(
                         "cannot write the job's output: {}",
                         std::io::Error::from(error)
                     )));
                 }
-                (None, Some(status)) => return Ok(JobEnd::Exited(JobExit { status, output_closed, missing })),
-                (None, None) => return Err(Failure::other("the job's output writer stopped unexpectedly")),
+                (None, Some(status)) => break Ok(JobEnd::Exited(JobExit { status, output_closed, missing })),
+                (None, None) => break Err(Failure::other("the job's output writer stopped unexpectedly")),
             },
             signal = next_signal(&mut signals) => {
-                if received != 0 {
-                    return Ok(JobEnd::Signalled(received, exited));
+                if received != 0 || lost.is_some() {
+                    break Ok(JobEnd::Signalled(received, exited));
                 }
                 received = signal;
                 grace_period = Some(Box::pin(LeaseTerms::new(client, lease.worker()).sleep_for_grace_period()));
@@ -148,10 +149,18 @@ pub(crate) async fn forward_io(
                 let execution = Arc::clone(execution);
                 tokio::spawn(async move { execution.signal(signal).await });
             }
-            () = wait_for_grace_period_end(&mut grace_period) => return Ok(JobEnd::Signalled(received, exited)),
-            failure = wait_until_lost(&mut lease), if exited.is_none() => return Err(failure),
+            () = wait_for_grace_period_end(&mut grace_period) => break Ok(JobEnd::Signalled(received, exited)),
+            failure = wait_until_lost(&mut lease), if exited.is_none() && lost.is_none() => {
+                if !matches!(&failure, Failure::JobLost { reason, .. } if reason == reasons::LEASE_ENDED.name) {
+                    break Err(failure);
+                }
+                // The job is being stopped, and may write the output of its teardown until its grace period is over.
+                lost = Some(failure);
+                grace_period = Some(Box::pin(LeaseTerms::new(client, lease.worker()).sleep_for_grace_period()));
+            }
         }
-    }
+    };
+    lost.map_or(end, Err)
 }
 
 async fn next_signal(signals: &mut Option<&mut TerminationSignals>) -> i32 {
