@@ -7,24 +7,28 @@
 //!
 //! # Invariants
 //!
-//! * Only files that the worker's user owns, and the contents of directories that it owns, are removed.
+//! * Only entries that the worker's user owns are removed, and directories only once they are empty.
+//! * An entry that is open stays until a later cleaning, because a neighbor may be using it, for example as a lock.
 //! * No mount is crossed and no symlink is followed.
 
-use std::ffi::{CStr, CString, OsStr};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::collections::HashSet;
+use std::ffi::{CStr, OsStr};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+use remuda_daemon::io_errors::ignore_not_found;
+use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::ipc;
-use super::walk::TreeDeleter;
+use super::walk::{Selection, TreeDeleter};
 use crate::host::WorkerPaths;
 use crate::host::job_access::HostWriteAccess;
-use crate::os::{mounts, open};
-use crate::processes::{StepControl, StepError, StepTally};
+use crate::os::{mounts, open, record};
+use crate::processes::{StepControl, StepError, StepTally, find_open_files, kept_files_record};
 
 /// World-writable locations for temporary files, shared memory and message queues. A job in its own namespaces has
 /// private copies of them.
@@ -35,6 +39,9 @@ const NAMESPACED_TEMP_DIRECTORIES: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", 
 /// Directories that an operator has opened to all users, such as a shared cache, are not listed. The pool decides about
 /// those by configuring them as extra or guarded directories.
 const HOST_SHARED_DIRECTORIES: [&str; 5] = ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
+
+/// The locations in which even open files are removed, because they would run a command or reach the next job.
+const QUEUE_DIRECTORIES: [&str; 3] = ["/var/spool/cron", "/var/spool/at", "/dev/mqueue"];
 
 /// Removes the files that the worker's user owns in shared locations. Does nothing if jobs run as the agent's user.
 ///
@@ -47,98 +54,115 @@ pub(super) fn remove_owned_files(
 ) -> Result<(), StepError> {
     let Some(uid) = worker_paths.uid() else { return Ok(()) };
     let had_host_access = HostWriteAccess::widest_since_last_clean(worker_paths)? != HostWriteAccess::Nothing;
-    let kept: Vec<&Path> = directories.iter().map(PathBuf::as_path).chain([worker_paths.host().state()]).collect();
-    let sweep = OwnedFileSweep { uid, kept, openat2: worker_paths.host().capabilities().openat2, control };
-    let hidden = NAMESPACED_TEMP_DIRECTORIES.into_iter().filter(|_| had_host_access);
+    let record_path = kept_files_record(worker_paths);
+    let kept_earlier: Vec<String> = record::read(&record_path).ok().flatten().unwrap_or_default();
+    let hidden = NAMESPACED_TEMP_DIRECTORIES.into_iter();
+    let hidden = hidden.filter(|location| had_host_access || kept_earlier.iter().any(|it| it.starts_with(location)));
+
+    let own: Vec<&Path> = directories.iter().map(PathBuf::as_path).chain([worker_paths.host().state()]).collect();
+    let mut sweep = OwnedFileSweep {
+        uid,
+        skipped: identities(own.iter().copied()),
+        ancestors: identities(own.iter().flat_map(|directory| directory.ancestors())),
+        open_files: None,
+    };
+
+    let openat2 = worker_paths.host().capabilities().openat2;
+    let mut kept = Vec::new();
     for location in hidden.chain(HOST_SHARED_DIRECTORIES) {
         // A symlink at one of these paths, such as /var/mail to /var/spool/mail, was made by the operator and is safe
         // to follow.
-        let Ok(location) = fs::canonicalize(location) else { continue };
-        sweep.remove_owned_files_in(&location, tally)?;
+        let Ok(real) = fs::canonicalize(location) else { continue };
+        let Some(top) = open::open_directory(&real, openat2)? else { continue };
+        let top_identity = open::device_and_inode(top.as_fd())?;
+
+        sweep.open_files = None;
+        let mut owned = HashSet::new();
+        let mut walker = TreeDeleter::new(control, openat2);
+        let walked = walker.remove_selected(top, &mut |directory, name| {
+            let (selection, is_owned) = sweep.select(directory, name, !QUEUE_DIRECTORIES.contains(&location))?;
+            if is_owned && open::device_and_inode(directory)? == top_identity {
+                owned.insert(Path::new(location).join(OsStr::from_bytes(name.to_bytes())));
+            }
+            Ok(selection)
+        });
+        tally.evidence.merge(walker.evidence);
+        tally.removed += walker.removed;
+        tally.left += walker.left;
+        walked?;
+
+        for path in owned {
+            let remains = path.symlink_metadata().is_ok_and(|status| status.uid() == uid);
+            let keyword = if walker.left == 0 { "owned-in-use" } else { "owned-left" };
+            tally.evidence.note(if remains { keyword } else { "owned-removed" }, mounts::shown(&path));
+            kept.extend((remains && walker.left == 0).then(|| mounts::shown(&path)));
+        }
+    }
+
+    if kept.is_empty() {
+        ignore_not_found(fs::remove_file(record_path))?
+    } else {
+        record::write(&record_path, &kept)?
     }
     if had_host_access { ipc::remove_sysv_objects(uid, control, tally) } else { Ok(()) }
 }
 
-/// A scan of shared locations that removes one user's files.
-struct OwnedFileSweep<'a> {
+/// Returns the device and inode of each of these paths that exists.
+fn identities<'a>(paths: impl Iterator<Item = &'a Path>) -> HashSet<(u64, u64)> {
+    paths.filter_map(|path| fs::metadata(path).ok()).map(|status| (status.dev(), status.ino())).collect()
+}
+
+/// Decides which entries of the shared locations to remove. Files are identified by their device and inode.
+struct OwnedFileSweep {
     uid: u32,
-    /// The worker's own directories, which are skipped because other cleaning steps handle them.
-    kept: Vec<&'a Path>,
-    openat2: bool,
-    control: &'a StepControl,
+    /// The worker's own directories, which other cleaning steps handle.
+    skipped: HashSet<(u64, u64)>,
+    /// The directories that contain those.
+    ancestors: HashSet<(u64, u64)>,
+    /// The files that are open. They are only searched for once a file could be removed, which is rare.
+    open_files: Option<HashSet<(u64, u64)>>,
 }
 
-impl OwnedFileSweep<'_> {
-    fn remove_owned_files_in(&self, location: &Path, tally: &mut StepTally) -> Result<(), StepError> {
-        let Some(top) = open::open_directory(location, self.openat2)? else { return Ok(()) };
-
-        // Queue paths relative to the top, because one descriptor per pending directory could exceed the descriptor
-        // limit.
-        let mut pending: Vec<Vec<CString>> = vec![Vec::new()];
-        while let Some(components) = pending.pop() {
-            self.control.check()?;
-            let Some(directory) = open_descendant(top.as_fd(), &components)? else { continue };
-            for name in super::files::entry_names(directory.as_fd())? {
-                let status = match rustix::fs::statat(&directory, &name, AtFlags::SYMLINK_NOFOLLOW) {
-                    Ok(status) => status,
-                    Err(Errno::NOENT) => continue,
-                    Err(error) => return Err(io::Error::from(error).into()),
-                };
-
-                let parts = components.iter().chain([&name]).map(|part| OsStr::from_bytes(part.to_bytes()));
-                let path = parts.fold(location.to_path_buf(), |path, part| path.join(part));
-                let contains_kept = self.kept.iter().any(|kept| kept.starts_with(&path));
-                let is_directory = FileType::from_raw_mode(status.st_mode) == FileType::Directory;
-                if self.kept.contains(&path.as_path()) {
-                    continue;
-                }
-
-                if status.st_uid == self.uid && !contains_kept {
-                    self.remove(directory.as_fd(), &name, &path, tally)?;
-                } else if is_directory && (contains_kept || status.st_mode & 0o001 != 0) {
-                    // The worker's user cannot have created files below a directory that other users may not enter.
-                    pending.push(components.iter().cloned().chain([name]).collect());
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn remove(
-        &self,
-        directory: BorrowedFd<'_>,
-        name: &CStr,
-        path: &Path,
-        tally: &mut StepTally,
-    ) -> Result<(), StepError> {
-        let mut walker = TreeDeleter::new(self.control, self.openat2);
-        let walked = walker.remove_entry(directory, name);
-        tally.evidence.merge(walker.evidence);
-        tally.removed += walker.removed;
-        walked?;
-        let gone = matches!(rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW), Err(Errno::NOENT));
-        tally.evidence.note(if gone { "owned-removed" } else { "owned-left" }, mounts::shown(path));
-        tally.left += u64::from(!gone);
-        Ok(())
-    }
-}
-
-/// Opens the directory at `components` below `top`. Returns `None` if it is no longer an accessible directory on the
-/// same mount.
-fn open_descendant(top: BorrowedFd<'_>, components: &[CString]) -> io::Result<Option<OwnedFd>> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mut current = rustix::fs::openat(top, c".", flags, Mode::empty())?;
-    let mount = open::mount_id(current.as_fd())?;
-    for name in components {
-        current = match rustix::fs::openat(&current, name, flags, Mode::empty()) {
-            Ok(directory) => directory,
-            // The directory was removed or replaced.
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
-            // The directory is on another user's file system, which even the agent may not access.
-            Err(Errno::ACCESS) => return Ok(None),
+impl OwnedFileSweep {
+    /// Decides about one entry. The flag is `true` if the entry is a leftover of the worker's user.
+    fn select(&mut self, directory: BorrowedFd<'_>, name: &CStr, keeps_open: bool) -> io::Result<(Selection, bool)> {
+        let status = match rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(status) => status,
+            // Even the agent may not access a file system that another user has mounted.
+            Err(Errno::NOENT | Errno::ACCESS) => return Ok((Selection::Keep, false)),
             Err(error) => return Err(error.into()),
         };
+        let identity = (status.st_dev, status.st_ino);
+        let kind = FileType::from_raw_mode(status.st_mode);
+
+        if status.st_uid != self.uid || self.ancestors.contains(&identity) {
+            // The worker's user cannot have created files below a directory that other users may not enter.
+            let may_enter = status.st_mode & 0o001 != 0 || self.ancestors.contains(&identity);
+            let is_searched = kind == FileType::Directory && may_enter && !self.skipped.contains(&identity);
+            return Ok((if is_searched { Selection::Search } else { Selection::Keep }, false));
+        }
+
+        if keeps_open && self.open_files.is_none() {
+            self.open_files = Some(find_open_files()?);
+        }
+        let is_open = || self.open_files.as_ref().is_some_and(|open_files| open_files.contains(&identity));
+        let selection = match kind {
+            FileType::Directory if keeps_open && is_open() => Selection::Search,
+            _ if keeps_open && is_open() => Selection::Keep,
+            FileType::RegularFile if keeps_open && is_locked(directory, name) => Selection::Keep,
+            _ => Selection::Remove,
+        };
+        Ok((selection, true))
     }
-    // A different mount is its owner's responsibility.
-    Ok((open::mount_id(current.as_fd())? == mount).then_some(current))
+}
+
+/// Returns `true` if a process holds a lock on this file. That process may be hidden in another container, or may have
+/// opened the file after the search for open files.
+fn is_locked(directory: BorrowedFd<'_>, name: &CStr) -> bool {
+    let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    rustix::fs::openat(directory, name, flags, Mode::empty()).is_ok_and(|file| {
+        let operation = FlockOperation::NonBlockingLockExclusive;
+        let locked = rustix::fs::flock(&file, operation).and_then(|()| rustix::fs::fcntl_lock(&file, operation));
+        locked == Err(Errno::WOULDBLOCK)
+    })
 }

@@ -55,6 +55,8 @@ mod limits {
     pub(super) const LOW_DISK_DIVISOR: u64 = 5;
 }
 
+const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
 /// Returns `true` if the directory's file system is low on free blocks or inodes.
 pub(super) fn is_disk_space_low(directory: impl AsFd) -> bool {
     // Like `df`, count the space reserved for root as neither free nor used.
@@ -65,6 +67,19 @@ pub(super) fn is_disk_space_low(directory: impl AsFd) -> bool {
             || is_below_threshold(disk.f_favail, disk.f_files.saturating_sub(disk.f_ffree))
     })
 }
+
+/// What to do with an entry of a directory that jobs share.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Selection {
+    /// Remove the entry. A directory stays if something in it is kept.
+    Remove,
+    /// Keep this directory, but look for entries to remove in it.
+    Search,
+    Keep,
+}
+
+/// A function that decides about the entry with this name in this directory.
+pub(super) type Selector<'a> = &'a mut dyn FnMut(BorrowedFd<'_>, &CStr) -> io::Result<Selection>;
 
 /// Deletes directory trees and records what it removed and what it could not remove.
 pub(crate) struct TreeDeleter<'a> {
@@ -138,6 +153,11 @@ impl<'a> TreeDeleter<'a> {
     /// Entries that cannot be removed are counted in `left`. Returns an error on timeout or cancellation, or if a
     /// directory cannot be read.
     pub(crate) fn empty_directory(&mut self, top: OwnedFd) -> Result<(), StepError> {
+        self.remove_selected(top, &mut |_, _| Ok(Selection::Remove))
+    }
+
+    /// Works like [`Self::empty_directory`], but lets `select` keep entries. Those are not counted in `left`.
+    pub(super) fn remove_selected(&mut self, top: OwnedFd, select: Selector<'_>) -> Result<(), StepError> {
         let identity = device_and_inode(top.as_fd())?;
         let mount = if self.openat2 { 0 } else { mount_id(top.as_fd())? };
         let mut stack = vec![DirectoryFrame::new(CString::default(), top, identity)];
@@ -149,6 +169,20 @@ impl<'a> TreeDeleter<'a> {
                     failpoint::hit("agent.files.unlink");
                     let directory = frame.directory.as_ref().expect("the innermost directory must be open");
                     self.throttle(directory.as_fd())?;
+
+                    let selection = select(directory.as_fd(), &name)?;
+                    if selection != Selection::Remove {
+                        frame.kept.insert(name.clone());
+                        if selection == Selection::Search
+                            && let Ok(inner) = self.open(directory.as_fd(), &name, DIRECTORY_FLAGS)
+                            && (self.openat2 || mount_id(inner.as_fd())? == mount)
+                        {
+                            let identity = device_and_inode(inner.as_fd())?;
+                            push_directory(&mut stack, DirectoryFrame::new(name, inner, identity));
+                        }
+                        continue;
+                    }
+
                     match self.remove(directory.as_fd(), &name, kind) {
                         EntryRemovalOutcome::Gone => {
                             frame.pass.removed += 1;
@@ -314,13 +348,12 @@ impl<'a> TreeDeleter<'a> {
         name: &CStr,
         mount: u64,
     ) -> Result<(OwnedFd, (u64, u64)), String> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let mut opened = self.open(parent, name, flags);
+        let mut opened = self.open(parent, name, DIRECTORY_FLAGS);
         if matches!(opened, Err(Errno::ACCESS)) {
             let handle = self.open_directory_handle(parent, name).map_err(errno_keyword)?;
             rustix::fs::chmod(proc_path(handle.as_fd()), Mode::RWXU).map_err(errno_keyword)?;
             self.evidence.count("opened", 1);
-            opened = self.open(parent, name, flags);
+            opened = self.open(parent, name, DIRECTORY_FLAGS);
         }
         let directory =
             opened.map_err(|error| if error == Errno::XDEV { "mount".to_owned() } else { errno_keyword(error) })?;
@@ -403,13 +436,15 @@ impl<'a> TreeDeleter<'a> {
         self.report_unremovable_entries(done);
 
         let parent = stack.last_mut().expect("the top directory must stay on the stack");
-        if keeps {
+        let directory = parent.directory.as_ref().expect("the parent directory was reopened above").as_fd();
+        // The kept entries may have disappeared since they were seen.
+        if parent.kept.contains(&name) || (keeps && rustix::fs::unlinkat(directory, &name, AtFlags::REMOVEDIR).is_err())
+        {
             parent.kept.insert(name);
             parent.left_in_skipped += left_inside;
             return Ok(());
         }
 
-        let directory = parent.directory.as_ref().expect("the parent directory was reopened above").as_fd();
         let reason = match self.remove(directory, &name, FileType::Directory) {
             EntryRemovalOutcome::Gone => {
                 parent.pass.removed += 1;

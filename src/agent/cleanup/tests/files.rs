@@ -1,18 +1,21 @@
-//! Tests the deletion of directory trees that a hostile job has prepared.
+//! Tests the deletion of directory trees that a hostile job has prepared, or that it shares with its neighbors.
 
 use std::ffi::OsStr;
 use std::fs;
+use std::io::Read as _;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt, symlink};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{IFlags, Mode, OFlags};
 
 use super::*;
-use crate::host::fixtures::{skip, wait_until};
+use crate::host::fixtures::{skip, wait_for_exit, wait_until};
 use crate::supervisor;
 
 /// Returns one fixture that uses `openat2` and one that uses the fallback.
@@ -522,4 +525,96 @@ async fn handles_files_created_during_cleaning() {
     assert!(files.outcome() == Outcome::Done || files.left > 0, "{files:?}");
     let receipt = clean(&bench, 9, &plan(&BASIC_STEPS)).await;
     assert_clean(&bench, &receipt);
+}
+
+/// A world-writable directory in one of the locations that jobs share, on a host whose jobs have their own user.
+struct SharedDirectory {
+    bench: TestHost,
+    directory: tempfile::TempDir,
+}
+
+impl SharedDirectory {
+    fn new(location: &str) -> Option<Self> {
+        let bench = TestHost::in_traversable_directory(&["namespaces"]);
+        if bench.roots.uid().is_none() {
+            skip("no users for jobs here");
+            return None;
+        }
+        let directory = tempfile::Builder::new().prefix("remuda-shared-").tempdir_in(location).unwrap();
+        fs::set_permissions(&directory, fs::Permissions::from_mode(0o1777)).unwrap();
+        Some(Self { bench, directory })
+    }
+
+    async fn run_job(&self, script: &str) {
+        let lease = self.bench.start(7, &format!("cd {} && {script}", self.directory.path().display())).await;
+        assert_eq!(wait_for_exit(&lease).await.code, 0);
+    }
+
+    /// Starts a process of another user that runs the Perl `code` in the directory, and exits when its input ends.
+    fn start_neighbor(&self, code: &str) -> Child {
+        let mut perl = Command::new("perl");
+        perl.args(["-e", &format!("$| = 1; {code} or die $!; print 1; <STDIN>")]).current_dir(&self.directory);
+        let mut neighbor = perl.uid(65_534).gid(65_534).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        neighbor.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        neighbor
+    }
+
+    /// Cleans the worker, which must succeed, and returns the paths that remain in the directory.
+    async fn clean(&self, run: u64) -> Vec<String> {
+        assert_clean(&self.bench, &clean(&self.bench, run, &plan(&BASIC_STEPS)).await);
+        let found = Command::new("find").arg(self.directory.path()).args(["-printf", "%P\n"]).output().unwrap();
+        let mut paths: Vec<_> = String::from_utf8_lossy(&found.stdout).split_whitespace().map(str::to_owned).collect();
+        paths.sort();
+        paths
+    }
+}
+
+#[tokio::test]
+async fn keeps_what_a_neighbor_uses_until_a_later_cleaning() {
+    for (code, kept) in [
+        ("open F, '<', 'd/file' and flock F, 2", ["d", "d/file"].as_slice()),
+        ("open F, '<', 'd/file'", &["d", "d/file"]),
+        ("open F, '+<', 'd/fifo'", &["d", "d/fifo"]),
+        ("open F, '<', 'd' and flock F, 2", &["d"]),
+        ("chdir 'd'", &["d"]),
+    ] {
+        let Some(shared) = SharedDirectory::new("/run/lock") else { return };
+        shared.run_job("umask 0; mkdir d; mkfifo d/fifo; echo x | tee d/file d/secret > unused").await;
+        let mut neighbor = shared.start_neighbor(code);
+
+        assert_eq!(shared.clean(8).await, kept, "{code}");
+        neighbor.wait().unwrap();
+        assert_eq!(shared.clean(9).await, [""; 0], "{code}");
+    }
+}
+
+#[tokio::test]
+async fn keeps_a_neighbors_files_in_a_directory_that_the_job_created() {
+    let Some(shared) = SharedDirectory::new("/tmp") else { return };
+    let path = |name: &str| shared.directory.path().join(name);
+    shared.run_job("mkdir -p d/empty; chmod 1777 d; echo x > d/secret").await;
+    shared.start_neighbor("umask 0; mkdir 'd/theirs' and open F, '>', 'd/theirs/file'").wait().unwrap();
+    fs::write(path("d/theirs/secret"), "x").unwrap();
+    std::os::unix::fs::chown(path("d/theirs/secret"), shared.bench.roots.uid(), None).unwrap();
+
+    assert_eq!(shared.clean(8).await, ["d", "d/theirs", "d/theirs/file"]);
+    fs::remove_dir_all(path("d/theirs")).unwrap();
+    assert_eq!(shared.clean(9).await, [""; 0]);
+}
+
+#[test]
+fn finds_the_open_files_of_other_users_without_the_capability_to_trace() {
+    let Some(shared) = SharedDirectory::new("/tmp") else { return };
+    let mut neighbor = shared.start_neighbor("open F, '>', 'file'");
+    let status = fs::metadata(shared.directory.path().join("file")).unwrap();
+
+    let search = std::thread::spawn(|| {
+        let mut sets = rustix::thread::capabilities(None).unwrap();
+        sets.effective -= rustix::thread::CapabilitySet::SYS_PTRACE;
+        sets.permitted -= rustix::thread::CapabilitySet::SYS_PTRACE;
+        rustix::thread::set_capabilities(None, sets).unwrap();
+        crate::processes::find_open_files().unwrap()
+    });
+    assert!(search.join().unwrap().contains(&(status.dev(), status.ino())));
+    neighbor.wait().unwrap();
 }
