@@ -28,6 +28,7 @@ mod catalog;
 mod cluster;
 mod isolation;
 mod kind;
+mod neighbors;
 mod observer;
 mod trial;
 
