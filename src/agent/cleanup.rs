@@ -20,7 +20,7 @@
 //!
 //! * The receipt has one result per step and per probe, in the order of the plan. Kinds unknown to this agent are
 //!   reported as failed. The only other step is `outside_processes`, which is never the last, and the only other
-//!   probe is a failed check of the pool's directories.
+//!   probes are failed checks of the pool's directories and of the next job's isolation.
 //! * Nothing that belongs to a lease newer than the run is touched.
 //! * When [`run`] resolves, everything that it started has ended.
 
@@ -207,6 +207,7 @@ async fn run_plan_blocking(
     let measures = check.measures().await;
     if failed.is_none() {
         probes.extend(health::check_folders(&target.roots, &plan.folders));
+        probes.extend(health::check_isolation(&target.roots, plan.isolation.as_ref()));
     }
     failpoint::hit("agent.clean.before_receipt");
     Ok(CleaningReceipt {

@@ -60,7 +60,7 @@ pub mod limits {
     pub const DEVICES_MAX: usize = 256;
     /// The maximum number of supplementary groups in a `groups` setting.
     pub const GROUPS_MAX: usize = 64;
-    /// The maximum number of directories in `tools`. Each directory adds a mount to every job.
+    /// The maximum number of paths in `tools` or `shared_paths`. Each one adds a mount to every job.
     pub const TOOLS_MAX: usize = 256;
     /// The maximum of `finish_seconds`, which equals the default maximum duration of a lease.
     pub const FINISH_MAX: u64 = 24 * 3_600;
@@ -101,6 +101,7 @@ const JOB_OUTPUT_BYTES_RANGE: Form = Form::Number { min: limits::JOB_OUTPUT_MIN,
 const KEEP_OUTPUT_SECONDS_RANGE: Form = Form::Number { min: 0, max: limits::KEEP_OUTPUT_MAX };
 const CGROUP_MODE_CHOICES: Form = Form::Word(&["auto", "off"]);
 const CONTAINMENT_CHOICES: Form = Form::Word(&["strongest", "own-uid", "namespaces", "off"]);
+const NETWORK_CHOICES: Form = Form::Word(&["own", "host"]);
 const ON_STOP_CHOICES: Form = Form::Word(&["leave", "finish"]);
 const FINISH_SECONDS_RANGE: Form = Form::Number { min: 1, max: limits::FINISH_MAX };
 const PROCESS_LIMIT_RANGE: Form = Form::Number { min: limits::JOB_PROCESSES_MIN, max: limits::JOB_PROCESSES_MAX };
@@ -122,11 +123,11 @@ const GROUP_NAMES_VALUE_FORMAT: Form = Form::List {
         None => Ok(()),
     },
 };
-const TOOLS_VALUE_FORMAT: Form = Form::List {
+const MOUNTED_PATHS_VALUE_FORMAT: Form = Form::List {
     between: &[',', ':'],
     check: |list| match list.iter().find(|path| !path.starts_with('/') || path.split('/').any(|part| part == "..")) {
         Some(invalid) => Err(format!("must hold absolute paths without `..`, not {invalid:?}")),
-        None if list.len() > limits::TOOLS_MAX => Err(format!("must list at most {} directories", limits::TOOLS_MAX)),
+        None if list.len() > limits::TOOLS_MAX => Err(format!("must list at most {} paths", limits::TOOLS_MAX)),
         None => Ok(()),
     },
 };
@@ -216,8 +217,21 @@ remuda_daemon::settings! {
         cgroup: CgroupMode = CGROUP_MODE_CHOICES, Unset::Default("auto");
         /// How jobs are isolated from the host. `own-uid` gives each worker a dedicated user, `namespaces` gives each
         /// job a private view of processes and files, `strongest` uses both if the host allows it, and `off` uses
-        /// neither. Drain the workers before you change it.
+        /// neither. Only `strongest` makes the host read-only for jobs. If the host allows neither mechanism, the
+        /// workers stay out of service unless this is `off`. Drain the workers before you change it.
         containment: ContainmentMode = CONTAINMENT_CHOICES, Unset::Default("strongest");
+        /// Directories, files and sockets of the host that all jobs may write to, as far as their permissions allow.
+        /// Cleaning does not empty them. With `/`, the host is not read-only for jobs.
+        #[serde(default)]
+        shared_paths: Vec<String> = MOUNTED_PATHS_VALUE_FORMAT, Unset::Allowed;
+        /// The network of jobs without a fresh root. With `own`, each job has its own ports, and reaches everything
+        /// that the host does except its loopback interface. The workers stay out of service if that is impossible.
+        /// Jobs share the host's network with `host`, and if `containment` is `own-uid` or `off`.
+        network: NetworkMode = NETWORK_CHOICES, Unset::Default("own");
+        /// TCP ports on the host's loopback interface that jobs with their own network can reach as `localhost`, such
+        /// as that of a proxy. Jobs cannot listen on them.
+        #[serde(default)]
+        host_ports: Vec<u16> = Form::Ports, Unset::Allowed;
         /// First of the 65,536 user IDs that are assigned to jobs. If unset, the agent picks a range that the host does
         /// not use.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -247,7 +261,7 @@ remuda_daemon::settings! {
         /// job has a fresh root. Jobs keep the parts of the agent's PATH that are inside them. Jobs in a container
         /// image do not get them.
         #[serde(default)]
-        tools: Vec<String> = TOOLS_VALUE_FORMAT, Unset::Allowed;
+        tools: Vec<String> = MOUNTED_PATHS_VALUE_FORMAT, Unset::Allowed;
         /// Maximum unpacked size of a container image, in bytes. When all stored images together exceed it, those that
         /// are not in use are deleted, least recently used first. Defaults to a quarter of the disk of `state_dir`.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -367,7 +381,17 @@ pub enum CgroupMode {
     Off,
 }
 
-/// How jobs are isolated. If the host does not support a mechanism, the agent reports that and runs without it.
+/// The network of jobs without a fresh root.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NetworkMode {
+    /// Each job has a private network.
+    Own,
+    /// Jobs share the host's network.
+    Host,
+}
+
+/// How jobs are isolated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ContainmentMode {

@@ -30,15 +30,14 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{AgentConfig, CgroupMode, OnStop, WorkerConfig};
+use crate::config::{AgentConfig, OnStop, WorkerConfig};
 use crate::directories::lease_folders;
-use crate::host::capability::Switches;
 use crate::host::{Host, LeasePaths};
 use crate::metrics;
 use crate::metrics::Metrics;
 use crate::os::orphans;
 use crate::processes::stop_lease;
-use crate::sandbox::{JobDefaults, Launcher};
+use crate::sandbox::Launcher;
 use crate::worker::execution::{Executions, job_lost};
 use crate::worker::idle;
 use crate::worker::link::Link;
@@ -133,12 +132,6 @@ impl Agent {
 
         let machine = state_dir.machine(&machine_id())?;
         let host = open_host(config, launcher)?;
-        if config.commands && !host.capabilities().own_uid && !host.capabilities().namespaces {
-            tracing::warn!(
-                "jobs run as the agent's user and without namespaces, so they are not isolated from each other or from \
-                 that user's files and processes; files that they leave in /tmp are reported but not removed"
-            );
-        }
         interrupted_runs::kill_surviving_hooks(config, &state_dir, &host).await?;
         let boot_id = crate::os::process::boot_id().context("cannot read this host's boot id")?;
         let stop = CancellationToken::new();
@@ -167,7 +160,7 @@ impl Agent {
         let context = Arc::new(AgentContext {
             link: create_cluster_link(config, &identity)?,
             agent: identity.id.clone(),
-            cleaner: HostCleaner::start(&host, !config.commands, &tasks, &stop),
+            cleaner: HostCleaner::start(&host, &tasks, &stop),
             distance: host.distance(),
             slots,
             metrics: Metrics::new(),
@@ -398,19 +391,7 @@ impl Agent {
 }
 
 fn open_host(config: &AgentConfig, launcher: Launcher) -> anyhow::Result<Arc<Host>> {
-    let mut without = std::env::var("REMUDA_WITHOUT").unwrap_or_default();
-    if config.cgroup == CgroupMode::Off {
-        without.push_str(",cgroup");
-    }
-    for name in config.containment.without() {
-        without.push(',');
-        without.push_str(name);
-    }
-    let names = without.split(',').map(str::trim).filter(|name| !name.is_empty());
-    let switches = Switches::without(names).map_err(|error| anyhow::anyhow!("REMUDA_WITHOUT: {error}"))?;
-    let job_defaults = JobDefaults::from_config(config).context("cannot apply the settings for jobs")?;
-    let switches = switches.with_uids_from(config.uids_from).with_job_defaults(job_defaults);
-    Host::open(&config.state_dir, &switches, launcher.keeping(config.job_output_bytes))
+    Host::open(&config.state_dir, &check::switches(config)?, launcher.keeping(config.job_output_bytes))
         .with_context(|| format!("cannot prepare the workers' directories in {}", config.state_dir.display()))
 }
 

@@ -7,17 +7,17 @@
 //! The agent only collects results. The registry compares them with the pool's thresholds.
 
 mod check;
-mod folders;
 pub(crate) mod http;
 mod measure;
 mod memory;
+mod next_job;
 pub(crate) mod placeholders;
 mod probe;
 
 pub use check::{Check, skipped};
-pub(crate) use folders::check_folders;
 pub(crate) use measure::Measurer;
 pub use measure::measure;
+pub(crate) use next_job::{check_folders, check_isolation};
 
 #[cfg(test)]
 mod tests;

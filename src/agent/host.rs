@@ -5,7 +5,7 @@
 //! several agents on one host may use the same worker names.
 //!
 //! ```text
-//! <state>/host.json                          the agent's instance ID and the directory of its cgroups
+//! <state>/host.json                          the agent's instance ID and the directories of its cgroups
 //! <state>/users.json                         the user IDs of the workers' jobs (see `user_ids`)
 //! <state>/l/, <state>/t/                     short paths to the directories of jobs (see `short_paths`)
 //! <state>/subreapers/                        the boundaries of uncontained jobs and hooks (see `os::subreaper`)
@@ -29,6 +29,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io};
@@ -45,9 +46,9 @@ pub(crate) mod capability;
 mod covering_mounts;
 mod detection;
 mod distance;
-mod due_rechecks;
 mod folder_claims;
 mod id_ranges;
+pub(crate) mod isolation;
 pub(crate) mod job_access;
 pub(crate) mod last_job;
 pub(crate) mod oom;
@@ -103,19 +104,22 @@ pub(crate) struct Host {
     /// The round-trip time and clock skew to the replicas, estimated from heartbeats.
     distance: Arc<Distance>,
     archive: Archive,
-    due_rechecks: due_rechecks::DueRechecks,
+    networks: isolation::Networks,
     folder_claims: folder_claims::FolderClaims,
     cleaned_jobs: last_job::CleanedJobs,
 }
 
 /// The contents of `host.json`, which must stay the same across restarts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct HostRecord {
     /// A random ID that distinguishes this agent's leases from those of other agents on the host.
     instance: String,
     /// The directory that contains this agent's cgroups.
     #[serde(default)]
     groups: Option<PathBuf>,
+    /// The directories that had this role earlier, and still contained a lease's cgroup when the agent started.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former_groups: Vec<PathBuf>,
 }
 
 impl Host {
@@ -128,17 +132,26 @@ impl Host {
 
         let file = state.join("host.json");
         let before = record::read::<HostRecord>(&file)?;
-        let fresh = || HostRecord { instance: uuid::Uuid::new_v4().simple().to_string(), groups: None };
+        let fresh = || HostRecord { instance: uuid::Uuid::new_v4().simple().to_string(), ..HostRecord::default() };
         let mut record = before.clone().unwrap_or_else(fresh);
 
-        let preferred = record.groups.as_deref().and_then(Path::parent);
-        let detection =
-            DetectedCapabilities::detect_host_capabilities(&state, &record.instance, preferred, switches, &launcher)?;
+        let detection = DetectedCapabilities::detect_host_capabilities(&state, &record.instance, switches, &launcher)?;
+        // Jobs without namespaces reach their directories through these. Closing either suffices, and the agent may
+        // not own the outer one.
+        let is_traversable = detection.capabilities.root && !detection.capabilities.namespaces;
+        let mode = fs::Permissions::from_mode(if is_traversable { 0o711 } else { 0o700 });
+        let results = [&state, &state.join("workers")].map(|directory| fs::set_permissions(directory, mode.clone()));
+        results.into_iter().reduce(Result::or).transpose()?;
+
         if let Some(base) = &detection.capabilities.cgroup {
             let groups = base.join(format!("remuda-{}", record.instance));
             fs::create_dir_all(&groups)?;
             cgroup::enable_memory_accounting_below(&groups);
-            record.groups = Some(groups);
+            record.former_groups.extend(record.groups.replace(groups.clone()));
+            // Removing a cgroup fails while it has children.
+            record
+                .former_groups
+                .retain(|former| *former != groups && fs::remove_dir(former).is_err() && former.exists());
         }
 
         let cgroup_dir = record.groups.as_deref().filter(|_| detection.capabilities.cgroup.is_some());
@@ -166,7 +179,7 @@ impl Host {
             served_workers: Mutex::default(),
             enforcement,
             distance: Arc::default(),
-            due_rechecks: due_rechecks::DueRechecks::default(),
+            networks: isolation::Networks::default(),
             folder_claims: folder_claims::FolderClaims::default(),
             cleaned_jobs: last_job::CleanedJobs::default(),
         };
@@ -190,7 +203,7 @@ impl Host {
         let roots = self.paths_for_worker(worker.into())?;
         if lock_ignoring_poison(&self.served_workers).insert(Arc::clone(&roots.worker)) {
             self.record_operator_mounts(&roots.folder())?;
-            // Do this before the first cleaning run, because a pool may guard /etc/passwd.
+            // Do this before the first cleaning run, because a probe may compare /etc/passwd.
             roots.name_user_on_host(None);
         }
         roots.create_directories()?;
@@ -228,19 +241,20 @@ impl Host {
         if let Some(groups) = &self.enforcement.memory_groups {
             let _ = Cgroup::at(groups.clone()).remove();
         }
-        let Some(groups) = &self.record.groups else { return };
-        for name in cgroup::groups_in(groups).unwrap_or_default() {
-            let group = Cgroup::at(groups.join(name));
-            if matches!(group.populated(), Ok(false)) {
-                let _ = group.remove();
+        for groups in self.record.groups.iter().chain(&self.record.former_groups) {
+            for name in cgroup::groups_in(groups).unwrap_or_default() {
+                let group = Cgroup::at(groups.join(name));
+                if matches!(group.populated(), Ok(false)) {
+                    let _ = group.remove();
+                }
             }
+            let _ = fs::remove_dir(groups);
         }
-        let _ = fs::remove_dir(groups);
     }
 
-    /// Returns the workers whose guarded paths must be compared again.
-    pub(crate) fn due_rechecks(&self) -> &due_rechecks::DueRechecks {
-        &self.due_rechecks
+    /// Returns `true` unless the settings let jobs write to the whole host.
+    pub(crate) fn is_protected(&self) -> bool {
+        self.switches.protects_host()
     }
 
     /// Returns the agent's state directory.
@@ -394,11 +408,12 @@ impl WorkerPaths {
     /// Returns the worker's existing cgroups, each with the fencing token of the lease or cleaning run that it belongs
     /// to.
     pub(crate) fn groups(&self) -> io::Result<Vec<(u64, Cgroup)>> {
-        let Some(base) = self.host.record.groups.as_deref() else { return Ok(Vec::new()) };
         let token = |name: &str| name.strip_prefix(&*self.name)?.strip_prefix('-')?.parse::<u64>().ok();
-        let names = cgroup::groups_in(base)?;
-        let mut groups: Vec<_> =
-            names.iter().filter_map(|name| Some((token(name)?, Cgroup::at(base.join(name))))).collect();
+        let mut groups = Vec::new();
+        for base in self.host.record.groups.iter().chain(&self.host.record.former_groups) {
+            let names = cgroup::groups_in(base)?;
+            groups.extend(names.iter().filter_map(|name| Some((token(name)?, Cgroup::at(base.join(name))))));
+        }
         groups.sort_unstable_by_key(|(token, _)| *token);
         Ok(groups)
     }
@@ -407,7 +422,8 @@ impl WorkerPaths {
     /// cgroup v2.
     pub(crate) fn group(&self, token: u64) -> Option<Cgroup> {
         let base = self.host.cgroup_parent()?;
-        Some(Cgroup::at(base.join(format!("{}-{token}", self.name))))
+        let below = |base: &Path| Cgroup::at(base.join(format!("{}-{token}", self.name)));
+        self.host.record.former_groups.iter().map(|former| below(former)).find(Cgroup::exists).or(Some(below(base)))
     }
 
     /// Returns the start of the path at which a subreaper of the lease or cleaning run with this token records itself.

@@ -25,6 +25,7 @@ pub mod worker;
 pub use daemon::check::check;
 pub use daemon::run;
 pub use helper::{helper_main, supervisor_main};
+pub use host::isolation::Shortfall;
 pub use os::inherited::keep_open_files;
 pub use os::orphans::adopt as adopt_orphans;
 use remuda_daemon::failpoint;

@@ -18,7 +18,6 @@ pub(crate) mod installed;
 pub(crate) mod ipc_objects;
 pub(crate) mod listeners;
 pub(crate) mod operator_changes;
-pub(crate) mod rechecks;
 pub(crate) mod reported;
 mod shared_directories;
 mod snapshot;

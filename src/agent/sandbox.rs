@@ -4,7 +4,8 @@
 //!
 //! * A dedicated user per worker, so that anything a job creates outside its directories has an identifiable owner.
 //! * Privileges that are dropped permanently.
-//! * Mount, pid and IPC namespaces per job, in which most leftovers disappear with the job's last process.
+//! * Mount, pid and IPC namespaces per job, in which the host is read-only and most leftovers disappear with the job's
+//!   last process. Such a job also gets its worker's private network.
 //!
 //! ```text
 //!   supervisor ─────────────spawn──────────> job           without namespaces
@@ -46,6 +47,7 @@ mod job_process;
 pub(crate) mod keyrings;
 pub(crate) mod kill_user;
 mod launcher;
+pub(crate) mod private_network;
 pub(crate) mod privileges;
 pub(crate) mod root;
 mod shared;
@@ -116,16 +118,18 @@ impl ProcessSpec {
         }
         let Some(uid) = uid else { return command.spawn() };
         command.uid(uid).gid(uid);
-        if self.containment.groups.is_empty() {
+        if self.containment.groups.is_empty() && self.containment.writable.is_none() {
             // The standard library clears the supplementary groups when it changes the user.
             return command.spawn();
         }
 
         // Supplementary groups are only kept if the spawning thread already has the job's user. Linux tracks
-        // credentials per thread, and children inherit them.
+        // credentials and Landlock's rules per thread, and children inherit them.
         let spawned = std::thread::scope(|scope| {
-            let become_and_spawn =
-                || privileges::become_user(uid, &self.containment.groups).and_then(|()| command.spawn());
+            let become_and_spawn = || {
+                self.containment.writable.as_deref().map_or(Ok(()), view::read_only::restrict_writes)?;
+                privileges::become_user(uid, &self.containment.groups).and_then(|()| command.spawn())
+            };
             scope.spawn(become_and_spawn).join()
         });
         spawned.unwrap_or_else(|_| Err(io::Error::other("the thread that starts the job panicked")))

@@ -59,7 +59,7 @@ use crate::host::{LeasePaths, MARK};
 use crate::os::process::Id;
 use crate::os::{orphans, process, record, signals};
 use crate::sandbox::root::LeaseRootFs;
-use crate::sandbox::{Caller, Containment, HelperTask, RootSpec};
+use crate::sandbox::{Caller, Containment, HelperTask, RootSpec, private_network};
 
 mod caller_connection;
 mod changes;
@@ -166,6 +166,10 @@ pub(crate) struct JobSpec {
     /// The fresh root file system in which to run the lease's commands. It is ignored if an earlier command of the
     /// lease has started without one.
     pub root: Option<RootSpec>,
+    /// The isolation that the pool demands.
+    pub isolation: remuda_wire::v1::JobIsolation,
+    /// The keeper of the worker's private network, or `None` to use the host's.
+    pub network: Option<Id>,
     /// The SHA-256 hash of the lease's secret.
     pub secret_sha256: Vec<u8>,
     /// The value of `REMUDA_VISIT`, which identifies the command's processes if it is run by a visitor: an account that
@@ -356,6 +360,7 @@ async fn start_with_containment(
         reserve_marker_file(&made, &log_path)?;
     }
     failpoint::hit("agent.start.after_folder");
+    let network = containment.network.map(private_network::hold).transpose()?;
     // No sync is needed: the worker's state, which survives a power cut, already records that a job was starting.
     record::write_unsynced(
         &directory.join("spec.json"),
@@ -367,7 +372,9 @@ async fn start_with_containment(
     command.env(MARK, lease.mark()).current_dir("/");
     let (claim_pipe, theirs) = io::pipe()?;
     let connection = job.entered.as_ref().map(|entered| entered.connection.try_clone()).transpose()?;
-    command.stdin(connection.map_or_else(Stdio::null, |it| OwnedFd::from(it).into())).stdout(theirs).stderr(log);
+    // A supervisor that has no caller keeps the job's network alive by its standard input.
+    let stdin = connection.map(OwnedFd::from).or(network.map(OwnedFd::from));
+    command.stdin(stdin.map_or_else(Stdio::null, Stdio::from)).stdout(theirs).stderr(log);
     let mut supervisor = orphans::spawn_tracked_child(|| command.spawn(), |child| child.id())?;
     failpoint::hit("agent.start.after_spawn");
     // Drop the command to close our copy of the pipe's write end.
@@ -502,7 +509,7 @@ pub(crate) async fn start_contained_for_test(
     job: &JobSpec,
     containment: Containment,
 ) -> Result<StartOutcome, StartError> {
-    spec::create_job_directories(lease, &[], "")?;
+    spec::create_job_directories(lease, &[], &JobSpec::default())?;
     start_with_containment(lease, job, Vec::new(), containment).await
 }
 

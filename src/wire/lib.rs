@@ -63,7 +63,8 @@ pub use remuda_registry::sharing::MAKE_WAY_ACTOR;
 pub use remuda_registry::{RESET_CACHES_LABEL, lease::LOCAL_COMMAND_LABEL};
 #[doc(hidden)]
 pub use remuda_registry::{
-    job::REPLACES_LEASE_LABEL, plan::CALLBACK_CHECK, plan::FOLDERS_CHECK, plan::OUTSIDE_PROCESSES_STEP,
+    job::REPLACES_LEASE_LABEL, plan::CALLBACK_CHECK, plan::FOLDERS_CHECK, plan::ISOLATION_CHECK,
+    plan::OUTSIDE_PROCESSES_STEP,
 };
 
 /// The encoded descriptors of `remuda.v1`, `remuda.agent.v1` and their imports, used for gRPC reflection and JSON

@@ -234,6 +234,10 @@ reasons! {
         "A replica does not support the required feature level: it runs an earlier release, or is not responding."
         "Upgrade and start the replicas that the error names. If a replica's machine is permanently gone, skip it: \
          `remuda cluster finish-upgrade --without ID`."
+    HOSTS_NOT_ISOLATED Cluster FailedPrecondition Absent 0
+        "Finishing the upgrade would take workers out of service, because their hosts cannot isolate jobs or guard paths."
+        "The agent's log on each named host gives the cause and its cure. Correct the host, the agent's settings or the \
+         pool's guards, and repeat the command."
     UPGRADE_UNFINISHED(LevelTooLow) Cluster FailedPrecondition Absent 0
         "The cluster has not finished its upgrade to release 0.6.0, or to the release that introduced this call."
         "Once every replica runs that release or a later one, run `remuda cluster finish-upgrade`. Then repeat the \

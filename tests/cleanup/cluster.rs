@@ -221,6 +221,8 @@ impl TestCluster {
             directory.join("state").display(),
             setup.name(),
         );
+        let shared = [status_dir(), outside(setup), isolation::MQUEUE_DIR.into()];
+        text.insert_str(0, &format!("shared_paths = {shared:?}\n"));
         if setup.is_bare() {
             text.insert_str(0, "cgroup = \"off\"\ncontainment = \"off\"\n");
         }

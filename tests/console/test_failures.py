@@ -4,7 +4,7 @@ import json
 
 from test_pages import SIDEWAYS
 
-# Sets which paths the job may write to, and which it must not change.
+# A pool whose cleaning fails while a file exists.
 SETTINGS = """
 [[pool]]
 name = "guarded"
@@ -12,8 +12,8 @@ name = "guarded"
 retry_after = "1s"
 [pool.cleaning]
 attempts = 1
-[pool.cleaning.baseline]
-guarded = [{}]
+[pool.cleaning.hooks.clean]
+command = ["test", "!", "-e", {}]
 """
 # Finds the cells of the events table whose text overflows.
 CUT = """
@@ -26,7 +26,8 @@ WIDE = "document.documentElement.style.setProperty('--sans', 'DejaVu Sans, Verda
 def test_what_never_heals_by_itself_needs_attention(cluster, console):
     guarded = cluster.directory / "guarded"
     guarded.mkdir()
-    cluster.run("pool", "apply", "-f", cluster.file("guarded.toml", SETTINGS.format(json.dumps(str(guarded)))))
+    settings = SETTINGS.format(json.dumps(str(guarded / "left")))
+    cluster.run("pool", "apply", "-f", cluster.file("guarded.toml", settings))
     cluster.agent("g-1", pool="guarded", host="build-host-7")
     cluster.until("guarded/g-1", "AVAILABLE")
     # Simulate a job that changes the host as root.
@@ -39,8 +40,8 @@ def test_what_never_heals_by_itself_needs_attention(cluster, console):
     console.shows("times in the same way. Fix the problem on the host, then resume it.", 60)
     console.shows("host build-host-7")
     console.go("#/events?all&pool=guarded")
-    console.shows("step baseline failed")
-    console.shows("failed: cleaning failed: baseline")
+    console.shows("step clean failed")
+    console.shows("failed: cleaning failed: clean")
     assert "CleaningFailed" not in console.text()
     # Logs and commands use UTC, so a displayed time must state its zone.
     assert "UTC" in console.run("document.querySelector('.c-time time').title")

@@ -392,7 +392,7 @@ impl BlockingStep {
     /// Counts everything that did not exist when the worker was last clean, after waiting briefly for the kernel to
     /// finish closing things.
     fn count_baseline_differences(&self, tally: &mut StepTally) -> Result<(), StepError> {
-        let (found, snapshot) = baseline::host_differences_after_retries(
+        let (found, _) = baseline::host_differences_after_retries(
             &self.target.roots,
             &self.snapshot_scope,
             sockets::socket_close_waiter(&self.control),
@@ -407,13 +407,6 @@ impl BlockingStep {
         }
         for other in found.others {
             tally.evidence.note("others-at-work", other);
-        }
-        for (directory, digest) in snapshot.directory_digests() {
-            match digest.unread_files {
-                Some(0) => {}
-                Some(files) => tally.evidence.note("size-only", format!("{files} of the files in {directory}")),
-                None => tally.evidence.note("not-compared", format!("{directory} has too many entries")),
-            }
         }
         Ok(())
     }

@@ -183,7 +183,9 @@ fn loopback_listener_is_suspicious_only_with_remote_replicas() {
 fn every_key_rejects_a_wrong_type_and_reports_its_line() {
     for key in SCHEMA.keys {
         let bad = match key.form {
-            Form::Flag | Form::Number { .. } | Form::List { .. } | Form::Table | Form::Tables => "\"text\"",
+            Form::Flag | Form::Number { .. } | Form::List { .. } | Form::Ports | Form::Table | Form::Tables => {
+                "\"text\""
+            }
             Form::Text(_) | Form::Address | Form::Path | Form::Word(_) => "[1]",
         };
         let (text, line) = match key.path.strip_prefix("workers.") {

@@ -1,20 +1,46 @@
-//! Checks the files, programs and groups that an agent's settings refer to, without starting the agent.
+//! Checks an agent's settings against its host, without starting the agent.
 
 use anyhow::Context as _;
 
-use crate::config::AgentConfig;
-use crate::sandbox::{HIDDEN, JobDefaults, Launcher};
+use crate::config::{AgentConfig, CgroupMode};
+use crate::host::capability::{Capabilities, Switches};
+use crate::host::isolation::{NOBODY, Shortfall};
+use crate::sandbox::private_network::PrivateNetwork;
+use crate::sandbox::{self, HIDDEN, JobDefaults, Launcher, trial};
 
-/// Checks that an agent could start with `config`. Changes no file and opens no port, so an agent may be running.
+/// Checks that an agent could start with `config`, and returns what would keep its workers out of service. Leaves no
+/// file and opens no port, so an agent may be running.
 ///
 /// # Errors
 ///
-/// Returns an error if the supervisor, the CA, an endpoint, or a tool or group for jobs cannot be used.
-pub fn check(config: &AgentConfig) -> anyhow::Result<()> {
-    checked_launcher(config)?;
-    JobDefaults::from_config(config).context("cannot apply the settings for jobs")?;
+/// Returns an error if the supervisor, the CA, an endpoint, or a path or group for jobs cannot be used.
+pub fn check(config: &AgentConfig) -> anyhow::Result<Option<Shortfall>> {
+    let launcher = checked_launcher(config)?;
+    let switches = switches(config)?;
     config.client_builder().build()?;
-    Ok(())
+    if !config.commands {
+        return Ok(None);
+    }
+
+    let scratch = tempfile::tempdir_in("/tmp").context("cannot test the isolation of jobs")?;
+    sandbox::make_traversable(scratch.path())?;
+    let directory = scratch.path().canonicalize()?;
+    let contain = |own_uid: bool, namespaces| {
+        trial::try_containment(&launcher, &directory, own_uid.then_some(NOBODY), namespaces)
+    };
+    let try_network = |ports: &[u16]| PrivateNetwork::start(&launcher, NOBODY, ports)?.process.wait().map(drop);
+    Ok(Shortfall::find(&switches, &Capabilities::detect(&switches, &contain), try_network))
+}
+
+/// Returns the options with which to open the agent's host.
+pub(super) fn switches(config: &AgentConfig) -> anyhow::Result<Switches> {
+    let without = std::env::var("REMUDA_WITHOUT").unwrap_or_default();
+    let names = without.split(',').map(str::trim).filter(|name| !name.is_empty());
+    let names = names.chain(config.containment.without().iter().copied());
+    let names = names.chain((config.cgroup == CgroupMode::Off).then_some("cgroup"));
+    let switches = Switches::without(names).map_err(|error| anyhow::anyhow!("REMUDA_WITHOUT: {error}"))?;
+    let job_defaults = JobDefaults::from_config(config).context("cannot apply the settings for jobs")?;
+    Ok(switches.with_uids_from(config.uids_from).with_job_defaults(job_defaults))
 }
 
 /// Returns the launcher for the configured supervisor. Fails if that program is needed and cannot run.

@@ -79,6 +79,12 @@ impl Switches {
         &self.job_defaults
     }
 
+    /// Returns `true` unless the settings let jobs write to the whole host.
+    pub(crate) fn protects_host(&self) -> bool {
+        let shares_all = self.job_defaults.shared_paths.iter().any(|path| path == Path::new("/"));
+        self.allows("own-uid") && self.allows("namespaces") && !shares_all
+    }
+
     pub(crate) fn allows(&self, name: &str) -> bool {
         !self.without.iter().any(|absent| absent == name)
     }
@@ -113,17 +119,12 @@ impl Capabilities {
     /// Detects which isolation and cleanup features the host supports, by testing each one that `switches` does not
     /// disable.
     ///
-    /// `base` is the cgroup directory that was chosen earlier, if any. `contain(own_uid, namespaces)` tests one
-    /// combination of containment mechanisms.
-    pub(crate) fn detect(
-        switches: &Switches,
-        base: Option<&Path>,
-        contain: &dyn Fn(bool, bool) -> io::Result<()>,
-    ) -> Self {
+    /// `contain(own_uid, namespaces)` tests one combination of containment mechanisms.
+    pub(crate) fn detect(switches: &Switches, contain: &dyn Fn(bool, bool) -> io::Result<()>) -> Self {
         let root = switches.allows("root") && rustix::process::geteuid().is_root();
         let Isolation { own_uid, namespaces } =
             strongest_containment(root && switches.allows("own-uid"), switches.allows("namespaces"), contain);
-        let cgroup = switches.allows("cgroup").then(|| cgroup::usable_base(base)).flatten();
+        let cgroup = switches.allows("cgroup").then(cgroup::usable_base).flatten();
         let kill = cgroup.as_deref().is_some_and(cgroup::has_kill);
         Self {
             root,
@@ -248,7 +249,7 @@ mod tests {
 
     #[test]
     fn every_capability_is_either_present_or_missing() {
-        let found = Capabilities::detect(&Switches::default(), None, &always_works);
+        let found = Capabilities::detect(&Switches::default(), &always_works);
         let mut all = found.present();
         all.extend(found.missing());
         all.sort();
@@ -258,7 +259,7 @@ mod tests {
     #[test]
     fn switches_disable_capabilities() {
         let switches = Switches::without(NAMES.iter().copied()).unwrap();
-        let found = Capabilities::detect(&switches, None, &|_, _| panic!("no capability must be tested"));
+        let found = Capabilities::detect(&switches, &|_, _| panic!("no capability must be tested"));
         assert_eq!(found.missing(), NAMES);
         assert!(found.shortfalls().iter().all(|line| line.contains(": ")), "each shortfall must name its fallback");
         assert!(Switches::without(["cgruop"]).unwrap_err().contains("cgruop"));

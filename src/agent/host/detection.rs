@@ -42,12 +42,10 @@ pub(super) struct DetectedCapabilities {
 }
 
 impl DetectedCapabilities {
-    /// Tests every capability that `switches` does not disable. `base` is the cgroup directory that was chosen earlier,
-    /// if any.
+    /// Tests every capability that `switches` does not disable.
     pub(super) fn detect_host_capabilities(
         state: &Path,
         instance: &str,
-        base: Option<&Path>,
         switches: &Switches,
         launcher: &Launcher,
     ) -> io::Result<Self> {
@@ -99,7 +97,7 @@ impl DetectedCapabilities {
             Ok(())
         };
 
-        let capabilities = Capabilities::detect(switches, base, &contain);
+        let capabilities = Capabilities::detect(switches, &contain);
         let users = users.filter(|_| capabilities.own_uid);
         Ok(Self { capabilities, users, users_unknown, temporary_error: temporary_error.into_inner() })
     }
@@ -142,11 +140,9 @@ impl Host {
             return Ok(());
         }
 
-        let base = self.record.groups.as_deref().and_then(Path::parent);
         let mut detection = DetectedCapabilities::detect_host_capabilities(
             &self.state,
             &self.record.instance,
-            base,
             &self.switches,
             &self.launcher,
         )?;

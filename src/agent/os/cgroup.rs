@@ -38,13 +38,12 @@ mod limits {
     pub(super) const MAX_KILL_ROUNDS: u32 = 50;
 }
 
-/// Finds a directory in which this process can create cgroups. Tries `preferred`, then its own cgroup, then the root of
-/// the mount.
-pub(crate) fn usable_base(preferred: Option<&Path>) -> Option<PathBuf> {
+/// Finds a directory in which this process can create cgroups. Tries its own cgroup, then the root of the mount.
+pub(crate) fn usable_base() -> Option<PathBuf> {
     let own = own_cgroup();
     let mounts = mounts::read().ok()?;
     let points = mounts.iter().filter(|mount| mount.kind == b"cgroup2").map(|mount| mount.point.clone());
-    let mut candidates: Vec<PathBuf> = preferred.map(Path::to_path_buf).into_iter().collect();
+    let mut candidates = Vec::new();
     for point in points {
         if let Some(own) = &own {
             let own = point.join(own);
@@ -428,7 +427,7 @@ mod tests {
 
     #[test]
     fn creates_lists_and_removes_cgroups() {
-        let Some(base) = usable_base(None) else {
+        let Some(base) = usable_base() else {
             assert!(std::env::var_os("CI").is_none(), "CI must have cgroup v2");
             eprintln!("skipped: no usable cgroup v2");
             return;
@@ -443,7 +442,7 @@ mod tests {
 
     #[test]
     fn removes_very_wide_and_very_deep_cgroup_trees() {
-        let Some(base) = usable_base(None) else {
+        let Some(base) = usable_base() else {
             assert!(std::env::var_os("CI").is_none(), "CI must have cgroup v2");
             eprintln!("skipped: no usable cgroup v2");
             return;
@@ -474,7 +473,7 @@ mod tests {
 
     #[test]
     fn finds_the_unit_of_a_delegated_subgroup() {
-        let Some(base) = usable_base(None) else {
+        let Some(base) = usable_base() else {
             assert!(std::env::var_os("CI").is_none(), "CI must have cgroup v2");
             eprintln!("skipped: no usable cgroup v2");
             return;

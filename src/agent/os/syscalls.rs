@@ -1,4 +1,4 @@
-//! Wrappers for two system calls that jobs' fresh root file systems need and rustix does not provide.
+//! Wrappers for two system calls that jobs' sandboxes need and rustix does not provide.
 
 #![expect(unsafe_code, reason = "rustix has neither call; each says why it is sound")]
 
@@ -8,6 +8,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use rustix::mount::MountAttrFlags;
 
 /// The kernel's `struct mount_attr`, from linux/mount.h.
+#[derive(Default)]
 #[repr(C)]
 struct MountAttributes {
     set: u64,
@@ -25,12 +26,28 @@ pub(crate) fn mount_setattr(
 ) -> io::Result<()> {
     let flags = if owners.is_some() { flags | MountAttrFlags::MOUNT_ATTR_IDMAP } else { flags };
     let user_namespace = owners.map_or(0, |owners| owners.as_raw_fd().unsigned_abs().into());
-    let attributes = MountAttributes { set: flags.bits().into(), clear: 0, propagation: 0, user_namespace };
-    let at = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
+    let attributes = MountAttributes { set: flags.bits().into(), user_namespace, ..MountAttributes::default() };
+    set_mount_attributes(mount, libc::AT_RECURSIVE, &attributes)
+}
+
+/// Makes one mount writable, but not the mounts below it.
+pub(crate) fn make_mount_writable(mount: BorrowedFd<'_>) -> io::Result<()> {
+    let clear = MountAttrFlags::MOUNT_ATTR_RDONLY.bits().into();
+    set_mount_attributes(mount, 0, &MountAttributes { clear, ..MountAttributes::default() })
+}
+
+/// Returns `true` if the kernel can make a tree of mounts read-only, which needs Linux 5.12.
+pub(crate) fn has_mount_setattr() -> bool {
+    let result = set_mount_attributes(rustix::fs::CWD, 0, &MountAttributes::default());
+    !result.is_err_and(|error| error.raw_os_error() == Some(libc::ENOSYS))
+}
+
+fn set_mount_attributes(mount: BorrowedFd<'_>, flags: libc::c_int, attributes: &MountAttributes) -> io::Result<()> {
+    let at = libc::AT_EMPTY_PATH | flags;
     let size = size_of::<MountAttributes>();
     // SAFETY: The kernel only reads the empty path and `size` bytes of `attributes`, which both outlive the call.
     check_syscall(unsafe {
-        libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), at, &raw const attributes, size)
+        libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), at, &raw const *attributes, size)
     })
 }
 

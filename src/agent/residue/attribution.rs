@@ -6,7 +6,7 @@
 //!
 //! * Anything may come from another worker's job, which is checked at its own return.
 //! * Temporary files may come from any program of the agent's user, and harmless commands such as `java -version` leave
-//!   them. They are only reported. A pool that cares about a path can guard it.
+//!   them. They are only reported.
 //! * Containers and units may come from logged-in users, or from services that started on their own during the job.
 //! * Services, unit files and cron scripts may come from the host's automatic package updates.
 //!

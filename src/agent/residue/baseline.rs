@@ -36,8 +36,8 @@ use crate::os::process::Process;
 use crate::os::{mounts, record};
 use crate::processes::ProcessSearchScope;
 use crate::residue::attribution::ChangeAttribution;
-use crate::residue::snapshot::{HostSnapshot, SnapshotDifference};
-use crate::residue::{SnapshotScope, activity, attribution, daemons, rechecks, reported};
+use crate::residue::snapshot::HostSnapshot;
+use crate::residue::{SnapshotScope, activity, attribution, daemons, reported};
 
 mod limits {
     /// The maximum number of entry names recorded per directory. A larger directory, such as a cache filled by a hook,
@@ -238,7 +238,6 @@ pub(crate) fn update_baseline_before_job(worker_paths: &WorkerPaths, directories
             worker_paths,
             &SnapshotScope::all_categories(),
             HostWriteAccess::for_next_job(worker_paths),
-            None,
         )?;
         now.around.get_or_insert_default().update_items(around);
         activity::record_cpu_times(worker_paths)?;
@@ -248,6 +247,12 @@ pub(crate) fn update_baseline_before_job(worker_paths: &WorkerPaths, directories
         return Ok(());
     }
     record::write(&file, &now)
+}
+
+/// Accepts the present state of the guarded paths. No job may have run since the worker was last clean.
+pub(crate) fn accept_guarded_paths(worker_paths: &WorkerPaths) -> io::Result<()> {
+    let file = if_present(File::open(worker_paths.folder().join("baseline.json")))?;
+    file.map_or(Ok(()), |file| file.set_modified(std::time::SystemTime::now()))
 }
 
 /// Applies `change` to the mounts and the directories' metadata in the worker's baseline, if it has one.
@@ -320,7 +325,7 @@ pub(crate) fn host_differences(
     let before = stored_host_snapshot(worker_paths)?;
     let own_user = worker_paths.uid().is_some();
     let job_access = HostWriteAccess::widest_since_last_clean(worker_paths)?;
-    let now = HostSnapshot::capture(worker_paths, scope, job_access, before.as_ref())?;
+    let now = HostSnapshot::capture(worker_paths, scope, job_access)?;
     let mut differences = now.differences_from(before.as_ref(), own_user, scope);
     if !activity::has_cpu_time_record(worker_paths)? {
         // No job has run since the worker was clean, so someone else started any new units.
@@ -331,6 +336,9 @@ pub(crate) fn host_differences(
         differences.into_iter().partition(|difference| own_user && !difference.is_unit());
     let mut found = attribution::attribute_changes(worker_paths, doubtful, stored_host_snapshot)?;
     found.residue.extend(sure);
+    if let Ok(baseline) = worker_paths.folder().join("baseline.json").metadata() {
+        found.residue.extend(scope.guarded_changes(&baseline));
+    }
     Ok((found, now))
 }
 
@@ -345,9 +353,6 @@ pub(crate) fn host_differences_after_retries<E: From<io::Error>>(
         let (found, now) = host_differences(worker_paths, scope)?;
         if found.residue.is_empty() || !should_retry()? {
             reported::record_reported_leftovers(worker_paths, &found.residue)?;
-            if found.residue.iter().any(SnapshotDifference::is_guarded_path) {
-                rechecks::request_for_affected_siblings(worker_paths, &now)?;
-            }
             return Ok((found, now));
         }
     }
@@ -363,7 +368,6 @@ pub(crate) fn add_reported_leftovers_to_baseline(worker_paths: &WorkerPaths) -> 
             worker_paths,
             &SnapshotScope::all_categories(),
             HostWriteAccess::widest_since_last_clean(worker_paths)?,
-            None,
         )?;
         stored.around.get_or_insert_default().accept(named, &now);
         record::write(&file, &stored)?;

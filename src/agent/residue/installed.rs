@@ -1,7 +1,7 @@
 //! Reports the packages and users that a job running as the host's root added, changed or removed.
 //!
-//! These changes persist for the next job, so the return lists them. The worker stays in service unless the pool guards
-//! those files. A job in a fresh root cannot make such changes.
+//! These changes persist for the next job, so the return lists them. The worker stays in service. A job in a fresh
+//! root cannot make such changes.
 //!
 //! # Invariants
 //!

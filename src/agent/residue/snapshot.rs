@@ -26,7 +26,6 @@ use serde::{Deserialize, Serialize};
 
 use super::activity::HostActivity;
 use super::disk::{DiskGrowthLimits, DiskUsage};
-use super::guarded::DirectoryDigest;
 use super::{daemons, guarded, ipc_objects, listeners, shared_directories, timers, unit_files};
 use crate::directories;
 use crate::directories::aside;
@@ -61,6 +60,7 @@ pub(crate) struct SnapshotScope {
     pub(crate) sockets: bool,
     /// Whether to check every category of leftovers.
     pub(crate) everything: bool,
+    /// The guarded paths, if jobs could still write to them.
     guarded: Vec<PathBuf>,
     allowed: Vec<String>,
     growth: DiskGrowthLimits,
@@ -73,12 +73,13 @@ impl SnapshotScope {
     /// Determines which parts of the host to check from a cleaning plan's steps.
     pub(crate) fn from_plan(plan: &CleaningPlan) -> Self {
         let mut scope = Self { folders: plan.folders.clone(), ..Self::default() };
+        let is_enforced = plan.isolation.as_ref().is_some_and(|isolation| isolation.enforced);
         for step in &plan.steps {
             scope.objects |= matches!(step.kind(), Kind::Ipc | Kind::Baseline);
             scope.sockets |= matches!(step.kind(), Kind::Sockets | Kind::Baseline);
             scope.everything |= step.kind() == Kind::Baseline;
             if let Some(rules) = &step.baseline {
-                scope.guarded.extend(rules.guarded.iter().map(PathBuf::from));
+                scope.guarded.extend(rules.guarded.iter().filter(|_| !is_enforced).map(PathBuf::from));
                 scope.allowed.extend(rules.allowed.iter().cloned());
                 let growth = &mut scope.growth;
                 growth.bytes = rules.growth_bytes.or(growth.bytes);
@@ -112,6 +113,12 @@ impl SnapshotScope {
         self.growth.has_any_limit()
     }
 
+    /// Returns the guarded paths that have changed since the `baseline` file was written.
+    pub(super) fn guarded_changes(&self, baseline: &std::fs::Metadata) -> impl Iterator<Item = SnapshotDifference> {
+        let changed = self.guarded.iter().filter(|path| guarded::has_changed(path, baseline));
+        changed.map(|path| SnapshotDifference::new(GUARDED_PATHS_CATEGORY, mounts::shown(path)))
+    }
+
     /// Returns `true` if the scope has nothing to check.
     pub(crate) fn is_empty(&self) -> bool {
         !self.objects && !self.sockets && !self.everything
@@ -123,12 +130,9 @@ impl SnapshotScope {
 pub(crate) struct HostSnapshot {
     /// The number of occurrences of each item, grouped by category, such as sockets or timers.
     subjects: BTreeMap<String, BTreeMap<String, u32>>,
-    /// The summary of each file or directory that jobs must not change, by path. Release 0.6.0 also stored an entry
-    /// `digests` here, which matches no path and is ignored.
+    /// Always empty. Release 0.6.0 requires the field when an upgrade is rolled back.
+    #[serde(skip_deserializing)]
     guarded: BTreeMap<String, String>,
-    /// The digest of each guarded directory, by path. Releases before 0.6.0 record none.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    digests: BTreeMap<String, DirectoryDigest>,
     /// The disk usage, if the plan limits its growth.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     room: Option<DiskUsage>,
@@ -151,26 +155,20 @@ impl SnapshotDifference {
         self.subject == SYSTEMD_UNITS_CATEGORY
     }
 
-    /// Returns `true` if the item is a path that jobs must not change.
-    pub(super) fn is_guarded_path(&self) -> bool {
-        self.subject == GUARDED_PATHS_CATEGORY
-    }
-
-    /// Returns `true` if someone other than the job may legitimately have made this change. That never applies to the
-    /// paths that a pool forbids jobs to change, or to its limit on disk growth.
+    /// Returns `true` if someone other than the job may legitimately have made this change. That never applies to a
+    /// pool's limit on disk growth.
     pub(super) fn may_be_caused_by_others(&self) -> bool {
-        self.subject != GUARDED_PATHS_CATEGORY && self.subject != DISK_USAGE_CATEGORY
+        self.subject != DISK_USAGE_CATEGORY
     }
 }
 
 impl HostSnapshot {
     /// Takes a snapshot of the parts of the host that `scope` selects. Parts that the worker's jobs could not modify,
-    /// according to `job_access`, are skipped. Guarded directories that are untouched since `earlier` are not read.
+    /// according to `job_access`, are skipped.
     pub(crate) fn capture(
         worker_paths: &WorkerPaths,
         scope: &SnapshotScope,
         job_access: HostWriteAccess,
-        earlier: Option<&Self>,
     ) -> io::Result<Self> {
         let mut snapshot = Self::default();
         let me = rustix::process::geteuid();
@@ -230,13 +228,6 @@ impl HostSnapshot {
         }
 
         if scope.everything {
-            for path in &scope.guarded {
-                let name = mounts::shown(path);
-                let (summary, digest) = guarded::summarize_path(path, earlier.and_then(|it| it.digests.get(&name)))?;
-                snapshot.digests.extend(digest.map(|digest| (name.clone(), digest)));
-                snapshot.guarded.insert(name, summary);
-            }
-
             // The holder of a lease-only worker does not use the agent's disk.
             let limits_growth =
                 scope.growth.has_any_limit() && !worker_paths.host().job_defaults().workers_are_elsewhere;
@@ -318,8 +309,8 @@ impl HostSnapshot {
         self.room = self.room.or(before.and_then(|before| before.room));
     }
 
-    /// Replaces this snapshot's lists of sockets, timers and other items with those of `newer`. The disk usage and the
-    /// summaries of the paths that jobs must not change are left as they are.
+    /// Replaces this snapshot's lists of sockets, timers and other items with those of `newer`. The disk usage is left
+    /// as it is.
     pub(crate) fn update_items(&mut self, newer: Self) {
         self.subjects = newer.subjects;
     }
@@ -353,9 +344,6 @@ impl HostSnapshot {
             found.extend(gone.map(|thing| SnapshotDifference::new(category, format!("{thing}{REMOVED_ITEM_SUFFIX}"))));
         }
 
-        let changes = before.into_iter().flat_map(|before| self.guarded_changes(before));
-        found.extend(changes.map(|change| SnapshotDifference::new(GUARDED_PATHS_CATEGORY, change)));
-
         if let (Some(now), Some(then)) = (self.room, before.and_then(|before| before.room)) {
             found.extend(
                 now.exceeded_limits(then, scope.growth)
@@ -369,33 +357,6 @@ impl HostSnapshot {
             !scope.allowed.iter().any(|allowed| description.starts_with(allowed.trim()))
         });
         found
-    }
-
-    /// Describes each path that is guarded in both snapshots and has changed since `before`.
-    pub(super) fn guarded_changes(&self, before: &Self) -> impl Iterator<Item = String> {
-        self.guarded.keys().filter_map(|path| self.describe_guarded_change(path, before))
-    }
-
-    fn describe_guarded_change(&self, path: &str, before: &Self) -> Option<String> {
-        let (is, was) = (self.guarded.get(path)?, before.guarded.get(path)?);
-        if is != was {
-            return Some(format!("{path} is {is}; was {was}"));
-        }
-
-        let (digest, earlier) = (self.digests.get(path)?, before.digests.get(path)?);
-        let entry = &digest.last_changed;
-        (digest.hash != earlier.hash)
-            .then(|| format!("{path} is folder of equal size, but differs; last changed: {entry}"))
-    }
-
-    /// Returns `true` if the snapshot has a guarded directory without a digest, as those of earlier releases do.
-    pub(super) fn lacks_digests(&self) -> bool {
-        self.digests.is_empty() && self.guarded.values().any(|summary| summary.starts_with("folder of "))
-    }
-
-    /// Returns the digest of each guarded directory, with its path.
-    pub(crate) fn directory_digests(&self) -> impl Iterator<Item = (&String, &DirectoryDigest)> {
-        self.digests.iter()
     }
 }
 

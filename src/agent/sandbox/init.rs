@@ -118,7 +118,7 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
             shared::enter_mount_and_ipc_namespaces(first).and_then(|()| privileges::drop_privileges(containment))
         }
         (None, Some(view), None) => {
-            view::enter_filesystem_view(view, containment.uid).and_then(|()| privileges::drop_privileges(containment))
+            view::enter_filesystem_view(view, containment).and_then(|()| privileges::drop_privileges(containment))
         }
         (None, None, _) => privileges::drop_privileges(containment),
     }

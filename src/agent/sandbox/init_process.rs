@@ -15,14 +15,14 @@ use std::{fs, io};
 
 use remuda_daemon::log;
 use rustix::process::{Pid, Signal, WaitOptions};
-use rustix::thread::{CapabilitySet, UnshareFlags};
+use rustix::thread::{CapabilitySet, LinkNameSpaceType, UnshareFlags};
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
 use super::channel::InitMessage;
 use super::job_process::{JobPipes, ProcessSpec, SpawnError};
 use super::shared::{NamespaceLock, SharedNamespaces};
-use super::{channel, shared, trial};
+use super::{channel, privileges, shared, trial};
 use crate::os::process::Id;
 use crate::os::{kernel, process};
 use crate::sandbox::{HelperTask, Launcher};
@@ -133,7 +133,7 @@ fn spawn_init(spec: &ProcessSpec, pipes: JobPipes) -> io::Result<(Pid, OwnedFd)>
     let (socket, theirs) = channel::socket_pair()?;
     let mut command = Launcher::reexecuting_current_process().command(&HelperTask::Init {})?;
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::inherit());
-    let entered = spec.joins.map_or_else(create_pid_namespace, join_pid_namespace);
+    let entered = enter_namespaces(spec);
     entered.map_err(|error| trial::with_context("namespaces", &error))?;
     let pid = spawn(&mut command)?;
     drop(command);
@@ -173,43 +173,34 @@ fn spawn(command: &mut Command) -> io::Result<Pid> {
 }
 
 /// The capabilities needed to set up and enter a job's file system view.
-const MOUNT_SETUP_CAPABILITIES: &[CapabilitySet] =
-    &[CapabilitySet::SYS_ADMIN, CapabilitySet::DAC_OVERRIDE, CapabilitySet::SETPCAP, CapabilitySet::SYS_CHROOT];
+const MOUNT_SETUP_CAPABILITIES: CapabilitySet = CapabilitySet::SYS_ADMIN
+    .union(CapabilitySet::DAC_OVERRIDE)
+    .union(CapabilitySet::SETPCAP)
+    .union(CapabilitySet::SYS_CHROOT);
 
-/// Puts this process's future children in a new pid namespace.
-fn create_pid_namespace() -> io::Result<()> {
-    let user = rustix::process::geteuid();
-    let group = rustix::process::getegid();
-    if user.is_root() {
-        return super::unshare(UnshareFlags::NEWPID);
+/// Enters the job's user and network namespaces, and puts this process's future children in its pid namespace.
+fn enter_namespaces(spec: &ProcessSpec) -> io::Result<()> {
+    let is_root = rustix::process::geteuid().is_root();
+    let network = spec.containment.network;
+    if !is_root {
+        // In either case, this gains the capabilities of the namespace's creator.
+        match spec.joins.or(network) {
+            Some(owner) => shared::enter_namespace_of(owner, "user", LinkNameSpaceType::User)?,
+            None => privileges::enter_new_user_namespace()?,
+        }
+        privileges::keep_capabilities_on_exec(MOUNT_SETUP_CAPABILITIES)?;
     }
-    super::unshare(UnshareFlags::NEWUSER | UnshareFlags::NEWPID)?;
-    let user = user.as_raw();
-    let group = group.as_raw();
-    fs::write("/proc/self/setgroups", "deny")?;
-    fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
-    fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
-    keep_capabilities_on_exec(MOUNT_SETUP_CAPABILITIES)
-}
 
-/// Puts this process's future children in the pid namespace of the process `namespace_init`.
-fn join_pid_namespace(namespace_init: Id) -> io::Result<()> {
-    shared::enter_pid_namespace(namespace_init)?;
-    if rustix::process::geteuid().is_root() {
-        return Ok(());
+    if let Some(keeper) = network {
+        shared::enter_namespace_of(spec.joins.unwrap_or(keeper), "net", LinkNameSpaceType::Network)?;
+        // `ping` needs this setting, because a job cannot gain privileges.
+        let group = spec.containment.uid.unwrap_or(rustix::process::getegid().as_raw());
+        let _ = fs::write("/proc/sys/net/ipv4/ping_group_range", format!("{group} {group}"));
     }
-    keep_capabilities_on_exec(MOUNT_SETUP_CAPABILITIES)
-}
-
-/// Lets the next executed program keep these capabilities in the user namespace.
-fn keep_capabilities_on_exec(capabilities: &[CapabilitySet]) -> io::Result<()> {
-    let mut sets = rustix::thread::capabilities(None)?;
-    sets.inheritable = sets.permitted;
-    rustix::thread::set_capabilities(None, sets)?;
-    for capability in capabilities {
-        rustix::thread::configure_capability_in_ambient_set(*capability, true)?;
+    match spec.joins {
+        Some(init) => shared::enter_namespace_of(init, "pid", LinkNameSpaceType::ProcessID),
+        None => super::unshare(UnshareFlags::NEWPID),
     }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use std::{fs, io};
 use remuda_wire::variables::{annotation_variable, label_variable};
 
 use super::Shares;
-use crate::config::{AgentConfig, WorkerConfig};
+use crate::config::{AgentConfig, NetworkMode, WorkerConfig};
 
 mod limits {
     /// The default limit on processes and threads for one worker's user, which stops fork bombs. It is twice Podman's
@@ -37,6 +37,11 @@ pub(crate) struct JobDefaults {
     pub(crate) images: ImageSettings,
     env: BTreeMap<String, String>,
     tools: Vec<PathBuf>,
+    pub(crate) shared_paths: Vec<PathBuf>,
+    /// The host's loopback ports that jobs may reach from their private network, or `None` if they need no such network.
+    pub(crate) host_ports: Option<Vec<u16>>,
+    pub(crate) is_lease_only: bool,
+    pub(crate) has_one_worker: bool,
     groups: Vec<u32>,
     /// The additional environment variables and groups of individual workers, by worker name.
     workers: BTreeMap<String, (BTreeMap<String, String>, Vec<u32>)>,
@@ -64,7 +69,7 @@ pub(crate) struct ImageSettings {
 
 impl JobDefaults {
     /// Builds the defaults from the agent's settings. Fails if they name a group that the host does not have, or a
-    /// directory of tools that jobs cannot be given.
+    /// path that jobs cannot be given.
     pub(crate) fn from_config(config: &AgentConfig) -> io::Result<Self> {
         let table = fs::read_to_string("/etc/group").unwrap_or_default();
         let groups = |names: &[String]| names.iter().map(|name| group_id(name, &table)).collect::<io::Result<Vec<_>>>();
@@ -79,6 +84,12 @@ impl JobDefaults {
             (name, WorkerMetadata { labels, annotations })
         });
 
+        let tools = config.tools.iter().map(|tool| check_mounted_path("tools", tool, "/.", &config.state_dir));
+        let shared_paths = config.shared_paths.iter().map(|path| match path.as_str() {
+            "/" => Ok(path.into()),
+            path => check_mounted_path("shared_paths", path, "", &config.state_dir),
+        });
+
         Ok(Self {
             processes: config.job_processes,
             output_kept: Duration::from_secs(config.keep_output_seconds),
@@ -89,7 +100,11 @@ impl JobDefaults {
                 mirror_auth_file: config.docker_hub_mirror_auth_file.clone(),
             },
             env: config.env.clone(),
-            tools: config.tools.iter().map(|tool| check_tool(tool, &config.state_dir)).collect::<io::Result<_>>()?,
+            tools: tools.collect::<io::Result<_>>()?,
+            shared_paths: shared_paths.collect::<io::Result<_>>()?,
+            host_ports: (config.network == NetworkMode::Own).then(|| config.host_ports.clone()),
+            is_lease_only: !config.commands,
+            has_one_worker: config.workers.iter().map(WorkerConfig::worker_count).sum::<usize>() == 1,
             groups: groups(&config.groups)?,
             workers: workers.collect::<io::Result<_>>()?,
             about: about.collect(),
@@ -153,15 +168,15 @@ impl JobDefaults {
     }
 }
 
-/// Checks that an entry of the `tools` setting is a directory that reveals nothing in `state_dir`.
-fn check_tool(tool: &str, state_dir: &Path) -> io::Result<PathBuf> {
-    let with_context = |error: io::Error| io::Error::new(error.kind(), format!("tools: {tool}: {error}"));
-    let real = fs::canonicalize(format!("{tool}/.")).map_err(with_context)?;
+/// Checks that a path in this `setting` exists and reveals nothing in `state_dir`. The `suffix` `/.` requires a directory.
+fn check_mounted_path(setting: &str, path: &str, suffix: &str, state_dir: &Path) -> io::Result<PathBuf> {
+    let with_context = |error: io::Error| io::Error::new(error.kind(), format!("{setting}: {path}: {error}"));
+    let real = fs::canonicalize(format!("{path}{suffix}")).map_err(with_context)?;
     let state_dir = fs::canonicalize(state_dir).or_else(|_| std::path::absolute(state_dir))?;
     if real.starts_with(&state_dir) || state_dir.starts_with(&real) {
         return Err(with_context(io::Error::other("it overlaps the agent's state_dir, which contains secrets")));
     }
-    Ok(Path::new(tool).components().collect())
+    Ok(Path::new(path).components().collect())
 }
 
 fn process_limit_for(cores: u64) -> u64 {

@@ -31,6 +31,12 @@ pub(crate) struct Containment {
     pub(crate) keyrings: bool,
     /// The job's view of the host's file system, or `None` if it has no namespaces of its own.
     pub(crate) view: Option<FilesystemView>,
+    /// The paths that a job without a view may write to, or `None` if only permissions restrict it.
+    #[serde(default)]
+    pub(crate) writable: Option<Vec<PathBuf>>,
+    /// The process that keeps the job's private network (see `private_network`), or `None` if it uses the host's.
+    #[serde(default)]
+    pub(crate) network: Option<Id>,
     /// The supplementary groups of the job's user, if that is not the agent's user.
     #[serde(default)]
     pub(crate) groups: Vec<u32>,

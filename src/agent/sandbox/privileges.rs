@@ -8,12 +8,12 @@
 //! * After [`drop_privileges`], no program that this process executes can gain a privilege that it does not have. For
 //!   an entered job, it can gain only those that its caller can.
 
-use std::io;
+use std::{fs, io};
 
 use rustix::fs::{Gid, Mode, Uid};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit};
-use rustix::thread::CapabilitySet;
+use rustix::thread::{CapabilitySet, UnshareFlags};
 
 use super::job_defaults::MIN_PROCESS_LIMIT;
 use super::job_process::Containment;
@@ -96,6 +96,27 @@ pub(super) fn drop_capabilities(own_user: bool) -> io::Result<()> {
                 Err(error) => return Err(error.into()),
             }
         }
+    }
+    Ok(())
+}
+
+/// Moves this process into a new user namespace, in which it keeps its IDs and has all capabilities.
+pub(super) fn enter_new_user_namespace() -> io::Result<()> {
+    let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    super::unshare(UnshareFlags::NEWUSER)?;
+    fs::write("/proc/self/setgroups", "deny")?;
+    fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
+    fs::write("/proc/self/gid_map", format!("{group} {group} 1"))
+}
+
+/// Lets the next executed program keep those of the `wanted` capabilities that this process has in its user namespace.
+pub(super) fn keep_capabilities_on_exec(wanted: CapabilitySet) -> io::Result<()> {
+    let mut sets = rustix::thread::capabilities(None)?;
+    sets.inheritable = sets.permitted;
+    rustix::thread::set_capabilities(None, sets)?;
+    let all = (0..u64::BITS).map(|number| CapabilitySet::from_bits_retain(1 << number));
+    for capability in all.filter(|capability| (sets.permitted & wanted).contains(*capability)) {
+        rustix::thread::configure_capability_in_ambient_set(capability, true)?;
     }
     Ok(())
 }

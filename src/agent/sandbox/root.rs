@@ -50,7 +50,7 @@ mod ids;
 mod layers;
 mod make;
 mod mount_points;
-mod network;
+pub(super) mod network;
 mod resource_limits;
 
 pub(crate) use devices::Device;

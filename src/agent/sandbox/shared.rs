@@ -149,14 +149,9 @@ impl Drop for NamespaceLock {
     }
 }
 
-/// Puts this process's future children in the pid namespace of `init`. A non-root user first joins the matching user
-/// namespace, which gives it the same capabilities there as the creator.
-pub(super) fn enter_pid_namespace(init: Id) -> io::Result<()> {
-    let pids = open_namespace(init, "pid")?;
-    if !rustix::process::geteuid().is_root() {
-        enter(&open_namespace(init, "user")?, LinkNameSpaceType::User)?;
-    }
-    enter(&pids, LinkNameSpaceType::ProcessID)
+/// Enters the namespace that `process` has created, whose `name` in /proc must match its `kind`.
+pub(super) fn enter_namespace_of(process: Id, name: &str, kind: LinkNameSpaceType) -> io::Result<()> {
+    enter(&open_namespace(process, name)?, kind)
 }
 
 /// Joins the mount and IPC namespaces of `init`, which is identified by its pid on the host.

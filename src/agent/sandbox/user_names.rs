@@ -1,6 +1,6 @@
 //! Gives a job's user a name, because programs such as `whoami`, `ssh` and `git` fail for a uid without one.
 //!
-//! In its mount namespace, a job sees in-memory copies of /etc/passwd and /etc/group with one extra line, made when the
+//! In its mount namespace, a job sees in-memory copies of /etc/passwd and /etc/group with its own entry, made when the
 //! job starts. If the agent cannot create namespaces, as in a container, it adds that line to the files themselves.
 //!
 //! # Invariants
@@ -8,8 +8,7 @@
 //! * The copies belong to the agent, so no job can change what another program reads from them.
 
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
 
 use remuda_daemon::io_errors::if_present;
@@ -17,7 +16,7 @@ use remuda_daemon::io_errors::if_present;
 /// The login shell of a job's user.
 pub(crate) const LOGIN_SHELL: &str = "/bin/sh";
 
-/// The host's user and group databases, each with the file name of its copy.
+/// The host's user and group databases, each with its kind.
 const USER_DATABASES: [(&str, &str); 2] = [("/etc/passwd", "passwd"), ("/etc/group", "group")];
 
 /// Returns the user name for a job's uid. `None` stands for the agent's own user.
@@ -31,23 +30,22 @@ fn agent_user_name() -> String {
     let table = fs::read_to_string(USER_DATABASES[0].0).unwrap_or_default();
     let mut users = table.lines().map(|line| line.split(':'));
     let name = users.find_map(|mut fields| Some((fields.next()?, fields.nth(1)?)).filter(|(_, number)| *number == uid));
-    name.map_or(uid.clone(), |(name, _)| name.to_owned())
+    // A user from a directory service is not in the file.
+    name.map(|(name, _)| name.to_owned()).or_else(|| std::env::var("USER").ok()).unwrap_or(uid)
 }
 
-/// Writes copies of the user and group databases, with this user added, to `directory`. Returns pairs of the original's
-/// path and the copy's. A database that the host lacks is skipped.
-pub(super) fn write_user_databases(directory: &Path, uid: u32, home: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+/// Returns the paths and contents of the user and group databases for a job with this user and home directory. A
+/// database that the host lacks is skipped.
+pub(super) fn user_databases(uid: Option<u32>, home: &Path) -> io::Result<Vec<(&'static str, Vec<u8>)>> {
     let mut copies = Vec::new();
-    for (table, copy) in USER_DATABASES {
-        let Some(mut text) = read_database(table)? else { continue };
-        text.extend(line_to_append(&text, &entry(copy, uid, home)).into_bytes());
-
-        let copy = directory.join(copy);
-        let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&copy)?;
-        // Set the mode explicitly, regardless of the agent's umask.
-        rustix::fs::fchmod(&file, rustix::fs::Mode::from_raw_mode(0o644))?;
-        file.write_all(&text)?;
-        copies.push((fs::canonicalize(table)?, copy));
+    // The agent's user has a group already.
+    for (table, kind) in USER_DATABASES.into_iter().filter(|(_, kind)| uid.is_some() || *kind == "passwd") {
+        let Some(text) = read_database(table)? else { continue };
+        let name = format!("{}:", user_name(uid));
+        let others = text.split_inclusive(|byte| *byte == b'\n').filter(|line| !line.starts_with(name.as_bytes()));
+        let mut text: Vec<u8> = others.flatten().copied().collect();
+        text.extend(line_to_append(&text, &entry(kind, uid, home)).into_bytes());
+        copies.push((table, text));
     }
     Ok(copies)
 }
@@ -58,16 +56,11 @@ pub(crate) fn add_user_to_host(uid: u32, home: &Path) -> io::Result<()> {
     for (table, kind) in USER_DATABASES {
         let Some(text) = read_database(table)? else { continue };
         if !text.split(|byte| *byte == b'\n').any(|line| line.starts_with(name.as_bytes())) {
-            let line = line_to_append(&text, &entry(kind, uid, home));
+            let line = line_to_append(&text, &entry(kind, Some(uid), home));
             fs::OpenOptions::new().append(true).open(table)?.write_all(line.as_bytes())?;
         }
     }
     Ok(())
-}
-
-/// Returns `true` if `path` is one of the files to which an agent adds the users of its jobs.
-pub(crate) fn is_user_database(path: &Path) -> bool {
-    USER_DATABASES.iter().any(|(database, _)| path == Path::new(database))
 }
 
 /// Returns `true` if this line of /etc/passwd or /etc/group names the user of a job.
@@ -82,12 +75,13 @@ fn read_database(table: &str) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Formats the entry of a job's user for the database of this kind, which is `passwd` or `group`.
-fn entry(kind: &str, uid: u32, home: &Path) -> String {
+fn entry(kind: &str, uid: Option<u32>, home: &Path) -> String {
     // A field cannot contain the file's separator characters.
     let home = home.to_str().filter(|home| !home.contains([':', '\n'])).unwrap_or("/");
-    let name = user_name(Some(uid));
+    let name = user_name(uid);
+    let (uid, gid) = uid.zip(uid).unwrap_or((rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()));
     match kind {
-        "passwd" => format!("{name}:x:{uid}:{uid}:Remuda job:{home}:{LOGIN_SHELL}"),
+        "passwd" => format!("{name}:x:{uid}:{gid}:Remuda job:{home}:{LOGIN_SHELL}"),
         _ => format!("{name}:x:{uid}:"),
     }
 }

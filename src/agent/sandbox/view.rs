@@ -1,5 +1,4 @@
-//! Builds a job's view of the host's file system: everything that its user may read, but with private copies of the
-//! directories where leftovers accumulate.
+//! Builds a job's view of the host's file system: everything that its user may read, read-only, and its own directories.
 //!
 //! In its mount namespace, the job has its own /tmp, /var/tmp and /dev/shm, a /proc with only its own processes, and
 //! only its own part of the agent's directory. Directories keep their paths. If one is below a hidden directory, or
@@ -9,22 +8,25 @@
 //!   <lease>/tmp      ──> /tmp                  on disk, since large files are common there
 //!   <lease>/var-tmp  ──> /var/tmp
 //!   tmpfs            ──> /dev/shm, the agent's directory, directories that the job's user may not enter
-//!                        /etc/passwd and group: the host's, with the job's user added
+//!                        /etc/passwd, group, hosts and resolv.conf: the host's, adapted to the job
+//!                        /run/user and /run/screen, where programs look for their daemons
 //!                        nscd's socket directory, since nscd does not know that user
 //!   <lease>/work, home, run, $TMPDIR, extra directories ──> their own paths
 //!   <lease>/home, run, $TMPDIR ──> short paths too
-//!   the directories in the `tools` setting ──> their own paths, read-only
+//!   /run/lock, the `shared_paths` setting ──> their own paths
+//!   the `tools` setting, guarded paths ──> their own paths, read-only
 //!   the devices of other workers ──> their own paths, on a mount that forbids opening devices
 //! ```
 //!
 //! # Invariants
 //!
 //! * No mount made here or later by the job is visible outside the namespace. The host's own mounts still propagate in.
-//! * Directories to expose are opened before anything is hidden, without following symlinks. Only the paths of
-//!   tools, which the operator names, may contain symlinks.
+//! * Directories to expose are opened before anything is hidden, without following symlinks. Only the paths that
+//!   the operator names may contain symlinks.
 
 mod entered;
 mod named_paths;
+pub(super) mod read_only;
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -32,7 +34,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rustix::fs::CWD;
+use rustix::fs::{CWD, FileType};
 use rustix::io::Errno;
 use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::thread::UnshareFlags;
@@ -42,7 +44,8 @@ pub(super) use entered::enter_callers_view;
 pub(crate) use entered::sibling_aside_directory;
 
 use super::privileges::UMASK;
-use super::{trial, user_names};
+use super::root::network;
+use super::{Containment, trial, user_names};
 use crate::os::{open, syscalls};
 
 /// The paths at which a job gets a private directory on disk, each with that directory's name in
@@ -53,6 +56,10 @@ const SHARED_MEMORY_DIRECTORY: &str = "/dev/shm";
 /// The socket directory of the name service cache daemon. It is hidden because programs ask the daemon first and would
 /// be told that the job's user does not exist.
 const NSCD_DIRECTORY: &str = "/run/nscd";
+/// The parent of each user's runtime directory. GnuPG and others find their daemons there, whatever the environment says.
+const USER_RUNTIME_DIRECTORIES: &str = "/run/user";
+/// The directory in which `screen` keeps its sockets.
+const SCREEN_DIRECTORY: &str = "/run/screen";
 /// The mount point of POSIX message queues, on hosts that have one.
 const MQUEUE_DIRECTORY: &str = "/dev/mqueue";
 
@@ -63,7 +70,7 @@ pub(crate) struct FilesystemView {
     pub(crate) hidden: PathBuf,
     /// The directories to expose at their own paths.
     pub(crate) shown: Vec<PathBuf>,
-    /// The directory on the host that holds the job's private /tmp and /var/tmp (see [`PRIVATE_DIRECTORIES`]).
+    /// The directory on the host that holds the job's [`PRIVATE_DIRECTORIES`], and its runtime directory `run`.
     pub(crate) private: PathBuf,
     /// The home directory of the job's user.
     pub(crate) home: PathBuf,
@@ -79,11 +86,20 @@ pub(crate) struct FilesystemView {
     /// For an entered job, the pool's extra directories.
     #[serde(default)]
     pub(crate) folders: Vec<PathBuf>,
+    /// Whether the host is read-only, except for `shown` and `shared`.
+    #[serde(default)]
+    pub(crate) is_read_only: bool,
+    /// The files and directories of the host that the job shares with others, and may write to.
+    #[serde(default)]
+    pub(crate) shared: Vec<PathBuf>,
+    /// The files and directories that are read-only, even if the host is not.
+    #[serde(default)]
+    pub(crate) guarded: Vec<PathBuf>,
 }
 
-/// Enters new mount and IPC namespaces and builds the job's view of the file system in them. `uid` is the job's user,
-/// if that differs from the current one.
-pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> io::Result<()> {
+/// Enters new mount and IPC namespaces and builds the job's view of the file system in them.
+pub(crate) fn enter_filesystem_view(view: &FilesystemView, containment: &Containment) -> io::Result<()> {
+    let uid = containment.uid;
     // The job must be able to traverse the directories created here, whatever the agent's umask is.
     rustix::process::umask(UMASK);
     unshare_mounts(UnshareFlags::NEWIPC)?;
@@ -95,13 +111,28 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
     for (point, directory) in view.shown.iter().map(|directory| (directory, directory)).chain(short_paths) {
         shown.push((point.clone(), clone_mount_tree(directory)?));
     }
-    for directory in &view.tools {
-        shown.push((directory.clone(), clone_read_only(directory)?));
+    let own = clone_private_directories(view)?;
+    let user_directories = resolve_directory(USER_RUNTIME_DIRECTORIES).filter(|_| view.is_read_only);
+    if let Some(parent) = &user_directories {
+        let user = uid.unwrap_or(rustix::process::geteuid().as_raw());
+        shown.push((parent.join(user.to_string()), clone_mount_tree(&view.private.join("run"))?));
+    }
+
+    // The guards apply to the paths that are cloned from here on, but not to the job's own directories.
+    read_only::guard(&view.guarded)?;
+    for path in view.tools.iter().chain(&view.shared) {
+        let tree = clone_path(&fs::canonicalize(path).map_err(|error| path_error("open", path, error))?)?;
+        if !view.shared.contains(path) {
+            make_read_only(&tree, path)?;
+        }
+        shown.push((path.clone(), tree));
     }
     shown.sort_by(|(one, _), (two, _)| one.cmp(two));
-    let own = clone_private_directories(view)?;
     let memory = resolve_directory(SHARED_MEMORY_DIRECTORY);
     let directories_to_hide = directories_to_hide(view, |directory| uid.is_none() || directory.mode() & 0o001 != 0)?;
+    if view.is_read_only {
+        read_only::protect_host()?;
+    }
 
     for (point, clone_mount_tree) in &own {
         attach_mount(clone_mount_tree, point)?;
@@ -111,10 +142,27 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
     if let Some(memory) = &memory {
         mount("tmpfs", memory, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
     }
-    for cover in directories_to_hide.iter().filter(|cover| !is_already_covered(cover)) {
+    if let Some(sockets) = resolve_directory(SCREEN_DIRECTORY).filter(|_| view.is_read_only) {
+        mount("tmpfs", &sockets, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
+    }
+    for cover in directories_to_hide.iter().filter(|cover| !is_already_covered(cover)).chain(&user_directories) {
         mount("tmpfs", cover, MountFlags::NOSUID | MountFlags::NODEV, "mode=0755")?;
     }
-    if let Some(uid) = uid {
+    replace_system_files(view, containment)?;
+    for (point, tree) in &shown {
+        // This only creates paths below a hidden directory. Elsewhere they already exist.
+        create_mount_point(point, is_directory(tree)).map_err(|error| path_error("way to", point, error))?;
+        // The operator's path may end in a symlink, on which no directory can be mounted.
+        let is_operators = view.tools.contains(point) || view.shared.contains(point);
+        attach_mount(tree, &if is_operators { fs::canonicalize(point)? } else { point.clone() })?;
+    }
+    mount_kernel_file_systems()
+}
+
+/// Covers the files in /etc that describe the job's user and network with read-only copies.
+fn replace_system_files(view: &FilesystemView, containment: &Containment) -> io::Result<()> {
+    let mut files = Vec::new();
+    if containment.uid.is_some() || view.is_read_only {
         if let Some(service) = resolve_directory(NSCD_DIRECTORY) {
             match mount("tmpfs", &service, MountFlags::NOSUID | MountFlags::NODEV, "mode=0755") {
                 // The daemon has just exited.
@@ -122,25 +170,38 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, uid: Option<u32>) -> 
                 mounted => mounted?,
             }
         }
-        fs::create_dir_all(&view.hidden).map_err(|error| path_error("make", &view.hidden, error))?;
-        for (table, copy) in user_names::write_user_databases(&view.hidden, uid, &view.home)? {
-            attach_mount(&clone_file_mount(&copy)?, &table)?;
-            // The bind mount keeps the copy alive, so its name can go.
-            fs::remove_file(&copy)?;
-        }
+        files.extend(user_names::user_databases(containment.uid, &view.home)?);
     }
-    for (point, clone_mount_tree) in &shown {
-        // This only creates directories under a hidden path. Elsewhere they already exist.
-        fs::create_dir_all(point).map_err(|error| path_error("way to", point, error))?;
-        // The operator's path to a tool may end in a symlink, on which nothing can be mounted.
-        let point = if view.tools.contains(point) { &fs::canonicalize(point)? } else { point };
-        attach_mount(clone_mount_tree, point)?;
+    if containment.network.is_some() {
+        files.extend(network::files_in_host_view(view.is_read_only));
     }
-    mount_kernel_file_systems()
+
+    for (number, (path, text)) in files.into_iter().enumerate() {
+        let copy = view.hidden.join(format!(".etc-{number}"));
+        let written = fs::create_dir_all(&view.hidden).and_then(|()| fs::write(&copy, text));
+        written.map_err(|error| path_error("write", &copy, error))?;
+        let file = clone_path(&copy)?;
+        make_read_only(&file, &copy)?;
+        attach_mount(&file, Path::new(path))?;
+    }
+    Ok(())
+}
+
+/// Creates a directory or an empty file with its parents, unless the path exists.
+fn create_mount_point(point: &Path, is_directory: bool) -> io::Result<()> {
+    match point.parent() {
+        _ if point.exists() => Ok(()),
+        Some(parent) if !is_directory => fs::create_dir_all(parent).and_then(|()| fs::write(point, "")),
+        _ => fs::create_dir_all(point),
+    }
+}
+
+fn is_directory(file: &OwnedFd) -> bool {
+    rustix::fs::fstat(file).is_ok_and(|status| FileType::from_raw_mode(status.st_mode) == FileType::Directory)
 }
 
 /// Enters a new mount namespace, and the `other` new namespaces.
-fn unshare_mounts(other: UnshareFlags) -> io::Result<()> {
+pub(super) fn unshare_mounts(other: UnshareFlags) -> io::Result<()> {
     super::unshare(UnshareFlags::NEWNS | other).map_err(|error| path_error("unshare", Path::new("/"), error))?;
     // Propagate mounts inward only, so that anything an operator unmounts does not stay busy in here.
     let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
@@ -170,7 +231,7 @@ fn directories_to_hide(
     may_enter: impl Fn(&fs::Metadata) -> bool,
 ) -> io::Result<BTreeSet<PathBuf>> {
     let mut directories_to_hide = BTreeSet::from([view.hidden.clone()]);
-    for directory in view.shown.iter().chain(&view.tools) {
+    for directory in view.shown.iter().chain(&view.tools).chain(&view.shared) {
         let mut ancestors: Vec<&Path> = directory.ancestors().skip(1).collect();
         ancestors.reverse();
         for part in ancestors {
@@ -224,13 +285,6 @@ fn clone_mount_tree(directory: &Path) -> io::Result<OwnedFd> {
     rustix::mount::open_tree(&opened, c"", flags).map_err(|error| path_error("copy", directory, error.into()))
 }
 
-/// Returns a detached, read-only clone of a directory that the operator has named.
-fn clone_read_only(directory: &Path) -> io::Result<OwnedFd> {
-    let real = fs::canonicalize(directory).map_err(|error| path_error("open", directory, error))?;
-    let tree = clone_mount_tree(&real)?;
-    make_read_only(&tree, directory).map(|()| tree)
-}
-
 /// Makes a detached clone of `path` read-only.
 fn make_read_only(tree: &OwnedFd, path: &Path) -> io::Result<()> {
     match syscalls::mount_setattr(tree.as_fd(), MountAttrFlags::MOUNT_ATTR_RDONLY, None) {
@@ -240,10 +294,11 @@ fn make_read_only(tree: &OwnedFd, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns a detached bind mount of a file.
-fn clone_file_mount(path: &Path) -> io::Result<OwnedFd> {
+/// Returns a detached clone of a file, a symlink or a directory with the mounts below it.
+fn clone_path(path: &Path) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
-    rustix::mount::open_tree(CWD, path, flags).map_err(|error| path_error("copy", path, error.into()))
+    rustix::mount::open_tree(CWD, path, flags | OpenTreeFlags::AT_RECURSIVE)
+        .map_err(|error| path_error("copy", path, error.into()))
 }
 
 fn attach_mount(clone_mount_tree: &OwnedFd, point: &Path) -> io::Result<()> {

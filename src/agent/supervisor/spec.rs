@@ -39,6 +39,9 @@ use crate::transfer::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE, Task};
 /// The longest directory that leaves room for `/tmux-UID/default` in the path of a Unix socket.
 const MAX_TMUX_DIRECTORY_BYTES: usize = 83;
 
+/// The directory for lock files, which all jobs share so that they can take turns at a device.
+const LOCK_DIRECTORY: &str = "/run/lock";
+
 /// The XDG base directories, relative to HOME. They are set regardless of the agent's own environment.
 const XDG_DIRECTORIES: [(&str, &str); 4] = [
     ("XDG_CACHE_HOME", ".cache"),
@@ -221,19 +224,16 @@ pub(super) fn containment_for_execution(
         if let Some(caller) = caller {
             return Ok(Containment { caller: Some(Box::new(caller.clone())), ..containment });
         }
-        if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
-            // The environment refers to these paths. Records written by commit 23df20b lack them, and their namespaces
-            // cannot be joined.
-            let paths = lease.short_paths();
-            (view.home, view.short_paths) = (paths.home, paths.ends);
-        }
+        // The network ends with the agent, unless a command is running in it.
+        containment.network =
+            containment.network.and_then(|keeper| process::is_alive(keeper).then_some(keeper).or(job.network));
         return Ok(containment);
     }
 
     let containment = match (caller, root) {
-        (Some(caller), _) => entered::create_directories(lease, directories, caller)?,
+        (Some(caller), _) => entered::create_directories(lease, directories, caller, job)?,
         (None, Some(root)) => create_job_directories_for_root(lease, root)?,
-        (None, None) => create_job_directories(lease, directories, &job.cache)?,
+        (None, None) => create_job_directories(lease, directories, job)?,
     };
     if lease.execution_id().is_some() {
         let shared_setup = SharedLeaseSetup { folders: directories.to_vec(), containment: containment.clone() };
@@ -440,7 +440,7 @@ fn path_to_string(path: &Path) -> io::Result<String> {
 pub(super) fn create_job_directories(
     lease: &LeasePaths,
     directories: &[PathBuf],
-    cache: &str,
+    job: &JobSpec,
 ) -> io::Result<Containment> {
     let host = lease.roots().host();
     let uid = lease.roots().uid();
@@ -454,7 +454,10 @@ pub(super) fn create_job_directories(
         }
     }
 
-    job_access::record_job_access(lease.roots())?;
+    let is_read_only = job.isolation.enforced && host.is_protected();
+    if !(is_read_only && host.capabilities().namespaces) {
+        job_access::record_job_access(lease.roots())?;
+    }
     let own = [lease.work(), lease.home(), lease.run(), lease.tmp()];
     for directory in &own {
         fs::create_dir_all(directory)?;
@@ -462,8 +465,12 @@ pub(super) fn create_job_directories(
     }
 
     let shown = [own.to_vec(), chown_extra_directories(lease.roots(), directories, uid)?].concat();
-    let paths = lease.short_paths_for_cache(cache);
+    let paths = lease.short_paths_for_cache(&job.cache);
     lease.roots().name_user_on_host(Some(&paths.home));
+    let shared = host.job_defaults().shared_paths.iter().cloned().chain([PathBuf::from(LOCK_DIRECTORY)]);
+    let shared: Vec<_> =
+        shared.filter(|path| job.isolation.enforced && path.parent().is_some() && path.exists()).collect();
+    let writable = (is_read_only && !host.capabilities().namespaces).then(|| [&shown[..], &shared].concat());
     let view = host.capabilities().namespaces.then(|| FilesystemView {
         hidden: host.state().to_path_buf(),
         shown,
@@ -473,6 +480,9 @@ pub(super) fn create_job_directories(
         tools: host.job_defaults().tools(),
         hidden_devices: lease.roots().hidden_devices(),
         folders: Vec::new(),
+        is_read_only,
+        shared,
+        guarded: guarded_paths(job),
     });
 
     if view.is_some() {
@@ -484,12 +494,19 @@ pub(super) fn create_job_directories(
         privileges: host.restricts_privileges(),
         keyrings: host.capabilities().keyrings,
         view,
+        writable,
+        network: job.network,
         groups: host.job_defaults().groups(lease.roots().worker()),
         processes: Some(host.job_defaults().process_limit()),
         memory: lease.roots().memory_limit(),
         cpus: lease.roots().cpu_limit(),
         ..Containment::default()
     })
+}
+
+/// Returns the paths that must be read-only for a job, even if it may change the host.
+fn guarded_paths(job: &JobSpec) -> Vec<PathBuf> {
+    job.isolation.guarded.iter().filter(|_| job.isolation.enforced).map(PathBuf::from).collect()
 }
 
 /// Creates the directories that a job with namespaces sees as /tmp and /var/tmp.

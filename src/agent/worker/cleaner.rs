@@ -21,7 +21,7 @@ use crate::cleanup::caches::CacheTrimmer;
 use crate::directories::{lease_folders, links};
 use crate::host::{Host, oom};
 use crate::processes::{Target, spawn_blocking_in_span};
-use crate::residue::{baseline, operator_changes, rechecks};
+use crate::residue::{baseline, operator_changes};
 use crate::rootfs::{TemplateManager, lease};
 use crate::sandbox::RootSpec;
 use crate::worker::state::CleaningRun;
@@ -67,8 +67,7 @@ pub trait Cleaner: Send + Sync + 'static {
     }
 
     /// Returns the workers whose root file system for the next job is broken or outdated. It is outdated if the host's
-    /// template for it has changed since the worker's last cleaning report. Also returns the workers whose guarded
-    /// paths must be compared again.
+    /// template for it has changed since the worker's last cleaning report.
     fn outdated(&self) -> Vec<String> {
         Vec::new()
     }
@@ -87,7 +86,6 @@ const STALE_RECEIPT_CAUSE: &str = "STALE_RECEIPT";
 /// The [`Cleaner`] that runs cleaning plans on the real host.
 pub(crate) struct HostCleaner {
     host: Arc<Host>,
-    is_lease_only: bool,
     /// A signal that wakes the background task that deletes the files of ended jobs.
     deletion_wakeup: Arc<Notify>,
     caches: Arc<CacheTrimmer>,
@@ -100,12 +98,7 @@ pub(crate) struct HostCleaner {
 impl HostCleaner {
     /// Creates the cleaner and spawns its background tasks on `tasks`. They delete the files of ended jobs and maintain
     /// caches and root file system templates until `stop` is cancelled.
-    pub(crate) fn start(
-        host: &Arc<Host>,
-        is_lease_only: bool,
-        tasks: &TaskTracker,
-        stop: &CancellationToken,
-    ) -> Arc<Self> {
+    pub(crate) fn start(host: &Arc<Host>, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<Self> {
         let deletion_wakeup = Arc::new(Notify::new());
         tasks.spawn(background_deletion::delete_job_files_in_background(
             Arc::clone(host),
@@ -115,14 +108,7 @@ impl HostCleaner {
         let caches = Arc::new(CacheTrimmer::default());
         tasks.spawn(Arc::clone(&caches).run(Arc::clone(host), stop.clone()));
         let templates = TemplateManager::new(host, &deletion_wakeup, tasks, stop);
-        Arc::new(Self {
-            host: Arc::clone(host),
-            is_lease_only,
-            deletion_wakeup,
-            caches,
-            templates,
-            passed: Mutex::default(),
-        })
+        Arc::new(Self { host: Arc::clone(host), deletion_wakeup, caches, templates, passed: Mutex::default() })
     }
 }
 
@@ -135,9 +121,6 @@ impl Cleaner for HostCleaner {
     ) -> BoxFuture<'static, Option<v1::CleaningReceipt>> {
         // A run without steps only repeats the health check, and leaves the worker's next fresh root alone.
         let only_checks = assigned.plan.steps.is_empty();
-        if !only_checks {
-            self.host.due_rechecks().remove(worker);
-        }
 
         let roots = self.host.roots(worker);
         let worker = worker.to_owned();
@@ -147,7 +130,7 @@ impl Cleaner for HostCleaner {
         let was_out_of_service = resumed || assigned.cause == STALE_RECEIPT_CAUSE;
         let job = assigned.job_id.clone();
         let epoch = assigned.epoch;
-        let is_lease_only = self.is_lease_only;
+        let is_lease_only = self.host.job_defaults().is_lease_only;
         let deletion_wakeup = Arc::clone(&self.deletion_wakeup);
         let caches = Arc::clone(&self.caches);
         let templates = Arc::clone(&self.templates);
@@ -176,6 +159,12 @@ impl Cleaner for HostCleaner {
                 let worker_roots = &preparing.roots;
                 if let Err(error) = operator_changes::accept(&preparing, was_out_of_service) {
                     tracing::warn!(worker = worker_roots.worker(), %error, "cannot accept changes to cleaning.folders");
+                }
+
+                if epoch == 0
+                    && let Err(error) = baseline::accept_guarded_paths(worker_roots)
+                {
+                    tracing::warn!(worker = worker_roots.worker(), %error, "cannot accept the guarded paths");
                 }
 
                 if resumed && let Err(error) = baseline::add_reported_leftovers_to_baseline(worker_roots) {
@@ -281,7 +270,7 @@ impl Cleaner for HostCleaner {
     }
 
     fn outdated(&self) -> Vec<String> {
-        [self.templates.outdated(), self.host.due_rechecks().workers()].concat()
+        self.templates.outdated()
     }
 
     fn unread_results(&self) -> Vec<u64> {
@@ -300,13 +289,6 @@ impl Cleaner for HostCleaner {
     }
 
     fn passed(&self, worker: &str, token: u64) {
-        // A worker that stays in service while its agent is upgraded has the baseline of the earlier release.
-        let is_first_report = !self.passed.lock().contains_key(worker);
-        let check_digests = |roots| rechecks::request_if_digests_are_missing(&roots);
-        if is_first_report && let Err(error) = self.host.roots(worker).and_then(check_digests) {
-            tracing::warn!(worker, %error, "cannot read the worker's baseline");
-        }
-
         let mut passed = self.passed.lock();
         let known = passed.entry(worker.to_owned()).or_default();
         *known = token.max(*known);

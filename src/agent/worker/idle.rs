@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use remuda_wire::convert::health::meets_thresholds;
 use remuda_wire::v1;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::Workers;
@@ -38,7 +38,12 @@ const PROBE_TOKEN: u64 = 1;
 
 /// The workers that the registry offers, with the checks of their pools.
 #[derive(Default)]
-pub(super) struct IdleWorkers(Mutex<State>);
+pub(super) struct IdleWorkers {
+    state: Mutex<State>,
+    has_new_checks: Notify,
+    /// Why workers would leave service if the cluster's upgrade were finished now, or `None` if none would.
+    pub(super) upgrade_obstacle: watch::Sender<Option<String>>,
+}
 
 #[derive(Default)]
 struct State {
@@ -72,11 +77,14 @@ struct Turn {
 impl IdleWorkers {
     /// Follows a message of the stream of assignments, and cancels the checks of workers that are no longer idle.
     pub(super) fn observe(&self, message: &v1::WatchAssignmentsResponse) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let first_probe_delay = if state.has_been_current { PROBE_INTERVAL } else { Duration::ZERO };
         state.is_current = !message.more;
         state.has_been_current |= !message.more;
         state.checks.extend(message.idle_checks.iter().map(|check| (check.pool.clone(), Arc::new(check.clone()))));
+        if !message.idle_checks.is_empty() {
+            self.has_new_checks.notify_one();
+        }
 
         for assignment in &message.assignments {
             let token = (assignment.state() == v1::worker::State::Available).then_some(assignment.token);
@@ -96,19 +104,19 @@ impl IdleWorkers {
 
     /// Starts no further check until the stream of assignments is up to date again.
     pub(super) fn pause(&self) {
-        self.0.lock().is_current = false;
+        self.state.lock().is_current = false;
     }
 
     /// Returns the workers that have failed a check, each with the token of its assignment.
     pub(super) fn unhealthy(&self) -> impl Iterator<Item = (String, u64)> {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let unhealthy = state.workers.iter().filter(|(_, idle)| idle.is_unhealthy);
         unhealthy.map(|(name, idle)| (name.clone(), idle.token)).collect::<Vec<_>>().into_iter()
     }
 
     /// Returns the workers to check now. The caller must run the probes that are due.
     fn take_turns(&self, host: &Arc<Host>) -> Vec<Turn> {
-        let State { checks, workers, is_current, .. } = &mut *self.0.lock();
+        let State { checks, workers, is_current, .. } = &mut *self.state.lock();
         let healthy = workers.iter_mut().filter(|(_, idle)| *is_current && !idle.is_unhealthy);
         let turn = |(name, idle): (&String, &mut IdleWorker)| {
             let check = Arc::clone(checks.get(name.rsplit_once("/workers/")?.0)?);
@@ -121,7 +129,9 @@ impl IdleWorkers {
 
     /// Applies `change` to the worker, unless it has got another assignment since its turn began.
     fn update(&self, turn: &Turn, change: impl FnOnce(&mut IdleWorker)) {
-        if let Some(idle) = self.0.lock().workers.get_mut(turn.paths.worker()).filter(|_| !turn.ended.is_cancelled()) {
+        if let Some(idle) =
+            self.state.lock().workers.get_mut(turn.paths.worker()).filter(|_| !turn.ended.is_cancelled())
+        {
             change(idle);
         }
     }
@@ -149,7 +159,39 @@ pub(crate) async fn keep_checking(workers: Arc<Workers>, host: Arc<Host>) {
             missed.unwrap_or(turns).iter().for_each(|turn| suspect(&workers, turn));
         }
     };
-    context.stop.run_until_cancelled(check_forever).await;
+    context.stop.run_until_cancelled(futures_util::future::join(check_forever, check_isolation(&workers, &host))).await;
+}
+
+/// Keeps the workers' networks ready, and suspects the idle workers whose next jobs could not be isolated.
+async fn check_isolation(workers: &Arc<Workers>, host: &Arc<Host>) {
+    loop {
+        let _ = tokio::time::timeout(MEASURE_INTERVAL, workers.idle.has_new_checks.notified()).await;
+        let (workers, host) = (Arc::clone(workers), Arc::clone(host));
+        let check_all = move || {
+            let mut obstacle = None;
+            for handle in workers.handles().filter(|handle| handle.status().borrow().facts.retired.is_none()) {
+                let pool = handle.name.rsplit_once("/workers/").unwrap_or_default().0;
+                let (check, ended) = {
+                    let state = workers.idle.state.lock();
+                    (state.checks.get(pool).cloned(), state.workers.get(&handle.name).map(|idle| idle.ended.clone()))
+                };
+                let (Some(check), Ok(paths)) = (check, host.paths_for_worker(handle.name.as_str().into())) else {
+                    continue;
+                };
+                match (&check.isolation, ended) {
+                    (Some(wanted), _) if !wanted.enforced => {
+                        obstacle = obstacle.or_else(|| paths.isolation_problem(wanted))
+                    }
+                    (Some(wanted), Some(ended)) if paths.isolation_problem(wanted).is_some() => {
+                        suspect(&workers, &Turn { paths, check, ended, is_probe_due: false });
+                    }
+                    _ => {}
+                }
+            }
+            workers.idle.upgrade_obstacle.send_if_modified(|known| std::mem::replace(known, obstacle) != *known);
+        };
+        let _ = spawn_blocking_in_span(check_all).await;
+    }
 }
 
 /// Returns the workers that miss a threshold or cannot be measured.
@@ -223,7 +265,7 @@ mod tests {
     #[test]
     fn a_worker_is_probed_at_once_only_if_it_was_idle_when_the_agent_started() {
         let idle = IdleWorkers::default();
-        let is_due = || idle.0.lock().workers["w"].probe_at.is_some_and(|at| at <= Instant::now());
+        let is_due = || idle.state.lock().workers["w"].probe_at.is_some_and(|at| at <= Instant::now());
         idle.observe(&message(v1::worker::State::Available, 5));
         assert!(is_due());
 
@@ -236,8 +278,8 @@ mod tests {
         for next in [message(v1::worker::State::Busy, 6), message(v1::worker::State::Available, 7)] {
             let idle = IdleWorkers::default();
             idle.observe(&message(v1::worker::State::Available, 5));
-            idle.0.lock().workers.get_mut("w").unwrap().is_unhealthy = true;
-            let ended = idle.0.lock().workers["w"].ended.clone();
+            idle.state.lock().workers.get_mut("w").unwrap().is_unhealthy = true;
+            let ended = idle.state.lock().workers["w"].ended.clone();
 
             idle.observe(&message(v1::worker::State::Available, 5));
             assert_eq!((ended.is_cancelled(), idle.unhealthy().count()), (false, 1));

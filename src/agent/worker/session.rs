@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use remuda_client::{Backoff, Call as _, CallResponse, Error};
+use remuda_wire::convert::agent::ISOLATION_CAPABILITY;
 use remuda_wire::reasons::{
     self, AGENT_DUPLICATED, AGENT_KEY_MISMATCH, AGENT_NOT_ENROLLED, SESSION_ENDED, TOKEN_EXPIRED,
 };
@@ -122,6 +123,7 @@ struct OpenSession {
     interval: Duration,
     refused: usize,
     advertised: Advertised,
+    lacks_isolation: bool,
 }
 
 /// The reason why the agent stopped sending heartbeats and watching assignments for a session.
@@ -133,6 +135,8 @@ enum SessionEnd {
     RetryRefusedWorkers,
     /// The agent wants a new session, because its host's address has changed.
     AddressChanged,
+    /// The agent wants a new session, to report whether the cluster's upgrade can be finished.
+    IsolationChanged,
     /// The agent is stopping.
     Stopped,
 }
@@ -156,7 +160,7 @@ impl SessionManager {
                 end = self.keep_session_open(&opened, &mut refusal_backoff) => end,
                 () = stop.cancelled() => SessionEnd::Stopped,
             };
-            if end != SessionEnd::RetryRefusedWorkers {
+            if ![SessionEnd::RetryRefusedWorkers, SessionEnd::IsolationChanged].contains(&end) {
                 self.status.send_replace(SessionStatus::Connecting);
             }
 
@@ -172,6 +176,10 @@ impl SessionManager {
                 SessionEnd::AddressChanged => {
                     tracing::info!(session = opened.session, "this host's address has changed: opening a new session")
                 }
+                SessionEnd::IsolationChanged => match &*self.workers.idle.upgrade_obstacle.borrow() {
+                    Some(problem) => tracing::warn!("the cluster's upgrade cannot be finished: {problem}"),
+                    None => tracing::info!("this host no longer keeps the cluster's upgrade from being finished"),
+                },
                 SessionEnd::Stopped => return Ok(()),
             }
 
@@ -337,7 +345,10 @@ impl SessionManager {
     }
 
     fn build_open_session_request(&self, incarnation: u64, execution_endpoint: String) -> v1::OpenSessionRequest {
-        let host = self.host.clone();
+        let mut host = self.host.clone();
+        host.missing_capabilities
+            .extend(self.workers.idle.upgrade_obstacle.borrow().as_ref().map(|_| ISOLATION_CAPABILITY.to_owned()));
+        host.missing_capabilities.sort();
         v1::OpenSessionRequest {
             agent_id: self.identity.id.clone(),
             agent_key: self.identity.key.to_vec(),
@@ -401,7 +412,8 @@ impl SessionManager {
         );
 
         let interval = duration(response.heartbeat_interval.as_ref()).unwrap_or(limits::MAX_HEARTBEAT_INTERVAL);
-        OpenSession { session, revision, interval, refused, advertised }
+        let lacks_isolation = request.missing_capabilities.iter().any(|name| name == ISOLATION_CAPABILITY);
+        OpenSession { session, revision, interval, refused, advertised, lacks_isolation }
     }
 
     /// Sends heartbeats and watches the workers' assignments until the session ends.
@@ -429,7 +441,9 @@ impl SessionManager {
 
         let replicas = self.known_replicas();
         let moved = opened.advertised.wait_until_outdated(&self.host.execution_endpoint, &replicas);
+        let mut obstacle = self.workers.idle.upgrade_obstacle.subscribe();
         let end = tokio::select! {
+            _ = obstacle.wait_for(|obstacle| obstacle.is_some() != opened.lacks_isolation) => SessionEnd::IsolationChanged,
             end = self.send_heartbeats(opened, &lag) => end,
             end = self.watch(opened, &lag) => end,
             end = ended_elsewhere => end,

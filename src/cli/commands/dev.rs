@@ -215,8 +215,10 @@ async fn start_cluster(
     root::share_root_templates(directory, args.workers)
         .map_err(|error| Failure::other(format!("{}: {error}", directory.display())))?;
     let job_setup = job_setup::prepare(args.tools, &root, directory);
+    let mut job_settings = config::job_settings(&job_setup.tools, ports.addresses(args.replicas, args.workers));
+    let shortfalls = config::accept_shortfalls(directory, args.workers, &mut job_settings)?;
     for id in 1..=args.workers {
-        children.start(config::configure_agent(directory, ports, id, &endpoints, &job_setup.tools, secure.as_ref())?);
+        children.start(config::configure_agent(directory, ports, id, &endpoints, &job_settings, secure.as_ref())?);
     }
 
     if let Some(reason) = wait_for_workers(&client, args.workers, directory).await? {
@@ -233,7 +235,7 @@ async fn start_cluster(
 
     children.mark_ready();
     let console = format!("http://{}/console/", ports.admin_address(1));
-    let jobs = [vec![root::describe_fresh_root(&root)], job_setup.description].concat();
+    let jobs = [vec![root::describe_fresh_root(&root)], job_setup.description, shortfalls].concat();
     if is_interactive {
         // The link contains a token, so it is shown only in a terminal.
         let console = tokens::sign_in_link(&client, directory, &console, args.secure).await.unwrap_or_else(|failure| {

@@ -88,7 +88,9 @@ async fn run_agent(context: &Context, args: AgentArgs) -> Result<(), Failure> {
         tracing::warn!("an agent ignores --proxy and REMUDA_PROXY: use its setting `proxy` instead");
     }
     if args.check {
-        return report_check(remuda_agent::check(&config));
+        let shortfall = |shortfall| format!("the workers would stay out of service, because {shortfall}");
+        let checked = remuda_agent::check(&config).map_err(|error| format!("{error:#}"));
+        return report_check(checked.and_then(|found| found.map(shortfall).map_or(Ok(()), Err)));
     }
 
     let shutdown = CancellationToken::new();

@@ -208,9 +208,14 @@ fn mistyped_values(form: &Form) -> Vec<String> {
     let fits = |kind: &str| match form {
         Form::Number { min, max } => kind == "integer" && (*min..=*max).contains(&7),
         Form::Flag => kind == "flag",
-        Form::Path | Form::Address | Form::Word(_) | Form::Text(_) | Form::List { .. } | Form::Table | Form::Tables => {
-            false
-        }
+        Form::Path
+        | Form::Address
+        | Form::Word(_)
+        | Form::Text(_)
+        | Form::List { .. }
+        | Form::Ports
+        | Form::Table
+        | Form::Tables => false,
     };
 
     let mut values: Vec<String> =
@@ -224,7 +229,7 @@ fn mistyped_values(form: &Form) -> Vec<String> {
             values.extend(["\"\"", "\"localhost:1\"", "\"1.2.3.4\"", "\"1.2.3.4:99999\""].map(str::to_owned))
         }
         Form::Path | Form::Word(_) => values.push("\"\"".to_owned()),
-        Form::Flag | Form::Text(_) | Form::List { .. } | Form::Table | Form::Tables => {}
+        Form::Flag | Form::Text(_) | Form::List { .. } | Form::Ports | Form::Table | Form::Tables => {}
     }
     values
 }
@@ -257,7 +262,7 @@ fn every_key_rejects_mistyped_values() {
 fn free_form_keys_reject_their_invalid_values() {
     for daemon in [&SERVER, &AGENT] {
         for key in daemon.schema.keys {
-            let open = matches!(key.form, Form::Text(_) | Form::List { .. } | Form::Table | Form::Tables);
+            let open = matches!(key.form, Form::Text(_) | Form::List { .. } | Form::Ports | Form::Table | Form::Tables);
             let rows = daemon.invalid_values.iter().find(|(path, _)| *path == key.path);
             assert_eq!(open, rows.is_some(), "{} lacks explicit test cases, or has unneeded ones", key.path);
             for value in rows.map_or(&[][..], |(_, values)| *values) {

@@ -46,12 +46,17 @@ pub enum Form {
         /// The function that validates the list.
         check: ListCheck,
     },
+    /// A list of TCP ports. In a variable or flag, they are separated by whitespace or commas.
+    Ports,
     /// A table of strings. It can only be set in the file.
     Table,
     /// A TOML array of tables. The schema lists the tables' keys under this setting's path. It can only be set in the
     /// file.
     Tables,
 }
+
+/// The form of each item in [`Form::Ports`].
+const PORT: Form = Form::Number { min: 1, max: u16::MAX as u64 };
 
 /// A problem with a value in the settings file, and its byte offset.
 pub(super) struct ValueError {
@@ -75,6 +80,10 @@ impl Form {
                 let items = text.split(is_separator).filter(|text| !text.is_empty());
                 list_value(items.map(str::to_owned).collect(), *check)
             }
+            Form::Ports => {
+                let items = text.split([',', ' ']).filter(|text| !text.is_empty());
+                items.map(|item| PORT.parse(item)).collect::<Result<_, _>>().map(Value::Array)
+            }
             Form::Table | Form::Tables => Err("can only be set in the settings file".to_owned()),
         }
     }
@@ -95,6 +104,9 @@ impl Form {
             (Form::List { check, .. }, DeValue::Array(items)) => {
                 let texts = items.iter().map(|item| self.require_string(item)).collect::<Result<Vec<_>, _>>()?;
                 list_value(texts, *check)
+            }
+            (Form::Ports, DeValue::Array(items)) => {
+                return items.iter().map(|item| PORT.convert(item)).collect::<Result<_, _>>().map(Value::Array);
             }
             (Form::Table, DeValue::Table(table)) => return self.convert_table(table),
             (Form::Number { .. } | Form::Flag, DeValue::String(text)) if self.parse(text).is_ok() => {
@@ -158,6 +170,7 @@ impl Form {
             Form::Word(words) => format!("one of {}", words.join(", ")),
             Form::Text(_) => "a string".to_owned(),
             Form::List { .. } => "a list of strings".to_owned(),
+            Form::Ports => "a list of ports".to_owned(),
             Form::Table => "a table of strings".to_owned(),
             Form::Tables => "a list of tables".to_owned(),
         }

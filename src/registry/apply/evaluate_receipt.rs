@@ -15,7 +15,7 @@ use crate::limits;
 use crate::model::failure_policy::{Breakers, Culprit, MissedThresholds, is_suspended};
 use crate::model::health::{HealthAssessment, Measures, MissedMeasurement};
 use crate::model::plan::{
-    CALLBACK_CHECK, CheckOutcome, EncodedReceipt, Evidence, FOLDERS_CHECK, OUTSIDE_PROCESSES_STEP,
+    CALLBACK_CHECK, CheckOutcome, EncodedReceipt, Evidence, FOLDERS_CHECK, ISOLATION_CHECK, OUTSIDE_PROCESSES_STEP,
     OUTSIDE_PROCESSES_UNSUPPORTED, PlanStep, ReceiptView, StepKind, StepOutcome, StepView,
 };
 use crate::model::pool::PoolSpec;
@@ -93,8 +93,11 @@ pub(super) fn evaluate_receipt(receipt: &ReceiptView<'_>, criteria: ReceiptCrite
     } else {
         HealthAssessment { first: None, missed: MissedThresholds::default() }
     };
+    let checks_folders = criteria.source == ReceiptSource::Host && criteria.feature_level >= limits::IDLE_HEALTH_LEVEL;
+    let checks_isolation = criteria.feature_level >= limits::ISOLATION_LEVEL;
     let unhealthy = failed_probe(receipt, criteria)
-        .or_else(|| failed_folders_check(receipt, criteria))
+        .or_else(|| failed_agent_check(receipt, criteria, FOLDERS_CHECK).filter(|_| checks_folders))
+        .or_else(|| failed_agent_check(receipt, criteria, ISOLATION_CHECK).filter(|_| checks_isolation))
         .or_else(|| first.map(|miss| threshold_failure(miss, criteria)))
         .or_else(|| failed_callback(receipt, criteria));
     ReceiptEvaluation { missed, ..unhealthy.unwrap_or_else(|| good(Verdict::Clean)) }
@@ -238,12 +241,15 @@ fn failed_probe(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Opt
     })
 }
 
-/// Returns a failing evaluation if the agent reports that a job could not use one of the pool's directories.
-fn failed_folders_check(receipt: &ReceiptView<'_>, criteria: ReceiptCriteria<'_>) -> Option<ReceiptEvaluation> {
-    let applies = criteria.source == ReceiptSource::Host && criteria.feature_level >= limits::IDLE_HEALTH_LEVEL;
-    let failed = receipt.checks.iter().find(|it| it.name == FOLDERS_CHECK && it.outcome == CheckOutcome::Failed);
-    failed.filter(|_| applies).map(|failed| ReceiptEvaluation {
-        verdict: Verdict::Unhealthy(MaintenanceReason::ProbeFailed { name: FOLDERS_CHECK.into() }),
+/// Returns a failing evaluation if the agent has added a failed check with this name to the receipt.
+fn failed_agent_check(
+    receipt: &ReceiptView<'_>,
+    criteria: ReceiptCriteria<'_>,
+    name: &str,
+) -> Option<ReceiptEvaluation> {
+    let failed = receipt.checks.iter().find(|it| it.name == name && it.outcome == CheckOutcome::Failed);
+    failed.map(|failed| ReceiptEvaluation {
+        verdict: Verdict::Unhealthy(MaintenanceReason::ProbeFailed { name: name.into() }),
         evidence: Some(Evidence(failed.evidence.to_owned())),
         culprit: None,
         missed: criteria.missed,

@@ -6,7 +6,7 @@
 //! | the additional directories or guarded paths | all | those that await a retry of a failed cleaning |
 //! | anything else | lease-only workers | none |
 //!
-//! This lets a host prepare a new root, empty a new directory and record a new guarded path before a job needs it.
+//! This lets a host prepare a new root, empty a new directory and check a new guarded path before a job needs it.
 //!
 //! # Invariants
 //!
@@ -71,6 +71,7 @@ impl Entry<'_> {
                 self.begin_cleaning(id, Step::Retry, Cause::Retry, CleaningStartDetails::default());
             } else if self.needs_cleaning_after(change, worker) {
                 self.recheck_if_free(id);
+                self.retry_isolation_check(id);
             }
         }
     }

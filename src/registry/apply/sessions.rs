@@ -113,6 +113,9 @@ impl Entry<'_> {
             if let Some(details) = details.get(&presence.worker).filter(|_| result.is_ok()) {
                 self.attach_resource(&presence.worker, &request.agent, details);
             }
+            if result.is_ok() {
+                self.retry_isolation_check(&presence.worker);
+            }
             results.insert(presence.worker.clone(), result);
         }
 

@@ -7,6 +7,7 @@
 use crate::id::{PoolId, WorkerId};
 use crate::limits;
 use crate::model::failure_policy::backoff;
+use crate::model::plan::ISOLATION_CHECK;
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{MaintenanceReason, Worker, WorkerState};
 use crate::time::{LogTime, Millis};
@@ -55,10 +56,24 @@ impl Entry<'_> {
     /// Makes the retry of a worker that has failed a check while it was idle due now. A mistaken threshold takes every
     /// idle worker out of the pool, so its correction must bring them back as quickly.
     pub(super) fn retry_idle_check(&mut self, id: &WorkerId) {
-        if !self.state.workers.get(id).is_some_and(Worker::only_checks) {
-            return;
+        if self.state.workers.get(id).is_some_and(Worker::only_checks) {
+            self.retry_now(id);
         }
+    }
 
+    /// Makes the retry of a worker that could not isolate jobs due now, because its guards or its agent have changed.
+    pub(super) fn retry_isolation_check(&mut self, id: &WorkerId) {
+        let Some(WorkerState::Maintenance(maintenance)) = self.state.workers.get(id).map(|it| &it.state) else {
+            return;
+        };
+        if matches!(&maintenance.reason, MaintenanceReason::ProbeFailed { name } if **name == *ISOLATION_CHECK)
+            && self.has_feature_level(limits::ISOLATION_LEVEL)
+        {
+            self.retry_now(id);
+        }
+    }
+
+    fn retry_now(&mut self, id: &WorkerId) {
         let now = self.moment.at;
         self.state.change_worker(id, |worker| {
             if let WorkerState::Maintenance(maintenance) = &mut worker.state

@@ -19,6 +19,9 @@ pub const COMMANDS_CAPABILITY: &str = "commands";
 /// The name of the capability that a lease-only agent reports if its workers are its own host. It reports it as
 /// missing if its settings say that they are not.
 pub const MEASURE_HOST_CAPABILITY: &str = "measure-host";
+/// The name of the capability that an agent reports as missing if finishing the upgrade would take its workers out of
+/// service, because it could not isolate their jobs.
+pub const ISOLATION_CAPABILITY: &str = "isolation";
 
 /// An agent, the daemon that serves the workers on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,6 +32,8 @@ pub const OUTSIDE_PROCESSES_STEP: &str = "outside-processes";
 pub const CALLBACK_CHECK: &str = "remuda-callback";
 /// The name of the check that an agent adds to a receipt if one of the pool's `cleaning.folders` cannot be used.
 pub const FOLDERS_CHECK: &str = "remuda-folders";
+/// The name of the check that an agent adds to a receipt if it could not isolate the worker's next job.
+pub const ISOLATION_CHECK: &str = "remuda-isolation";
 
 /// The explanation for a cleaning that fails because its receipt lacks [`OUTSIDE_PROCESSES_STEP`].
 pub const OUTSIDE_PROCESSES_UNSUPPORTED: &str = "cleaning.wait_for_processes needs an agent of release 0.6.0 or later";

@@ -174,7 +174,9 @@ fn invalid_values(key: &Key) -> Vec<String> {
         Form::Address => own(&["localhost", "1.2.3.4", "1.2.3.4:99999"]),
         Form::Text(_) => own(&["http://a:1", "a", ":1"]),
         Form::List { .. } => own(&["", "1", "0=a:1", "x=a:1", "1=a", "1=a:1,b:c", "1=a:1 1=b:2"]),
-        Form::Word(_) | Form::Table | Form::Tables => panic!("{} has a form that this test does not cover", key.path),
+        Form::Word(_) | Form::Ports | Form::Table | Form::Tables => {
+            panic!("{} has a form that this test does not cover", key.path)
+        }
     }
 }
 

@@ -282,7 +282,7 @@ impl AgentService {
     }
 
     /// Builds the commands that clean and health-check Available workers again at their agent's request. An agent asks
-    /// for this in its heartbeat if the root for jobs or a guarded path has changed since a worker was last cleaned.
+    /// for this in its heartbeat if the root for jobs has changed since a worker was last cleaned.
     /// An idle worker that the agent has found unhealthy is only checked.
     fn recheck_proposals(&self, heartbeat: &Heartbeat) -> Vec<Proposal> {
         if (heartbeat.recheck.is_empty() && heartbeat.unhealthy.is_empty()) || !self.replica.node.has_minimum_level() {

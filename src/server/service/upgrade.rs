@@ -5,23 +5,28 @@
 //! entry that raises the level, because it would apply later entries differently. The level of a new cluster is set by
 //! its first leader instead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use remuda_registry::agent::ISOLATION_CAPABILITY;
 use remuda_registry::limits::FEATURE_LEVEL;
-use remuda_registry::{Command, ReplicaId, Request, Revision};
+use remuda_registry::worker::{StateKind, Worker};
+use remuda_registry::{Command, ReplicaId, Request, Revision, State};
 use remuda_wire::{reasons, v1};
 
 use crate::access::About;
 use crate::failure::Failure;
 use crate::replica::Replica;
 
+/// The number of hosts that a refusal names. It must fit into a response's trailers.
+const MAX_NAMED_HOSTS: usize = 20;
+
 /// Finishes a rolling upgrade by raising the cluster's feature level (the version of the replicated command set) to the
 /// highest that any member supports. Every member must confirm that it supports that level. `without` lists the ids of
 /// members to skip if they are unreachable.
 ///
 /// # Errors
-/// Fails with `MEMBER_TOO_OLD`, or with any error of a read or write.
+/// Fails with `MEMBER_TOO_OLD` or `HOSTS_NOT_ISOLATED`, or with any error of a read or write.
 pub(super) async fn finish_upgrade(
     replica: &Replica,
     without: &[u64],
@@ -33,6 +38,7 @@ pub(super) async fn finish_upgrade(
     let newest = levels.values().flatten().copied().max().unwrap_or(FEATURE_LEVEL);
     if level < newest {
         check_members_support_level(&levels, newest, without)?;
+        replica.node.read(check_hosts_isolate_jobs)?;
         revision = raise_feature_level(replica, deadline).await?;
     }
     Ok(v1::FinishUpgradeResponse { header: Some(replica.header(revision, false)), feature_level: newest })
@@ -75,6 +81,32 @@ fn check_members_support_level(
     let replicas: Vec<_> = replicas.iter().map(ToString::to_string).collect();
     let text = format!("the upgrade to feature level {newest} is not complete: {}", problems.join("; "));
     Err(Failure::new(reasons::MEMBER_TOO_OLD, text).with("replicas", replicas.join(",")))
+}
+
+/// Checks that no connected agent expects its workers to leave service once jobs must be isolated.
+fn check_hosts_isolate_jobs(state: &State) -> Result<(), Failure> {
+    let is_affected = |worker: &&Worker| {
+        let agent = state.agent(&worker.agent).filter(|agent| agent.session.is_some());
+        let lacks_isolation =
+            agent.is_some_and(|it| it.missing_capabilities.iter().any(|it| **it == *ISOLATION_CAPABILITY));
+        lacks_isolation && !matches!(worker.state.kind(), StateKind::Retired | StateKind::Lost)
+    };
+    let host_name = |worker: &Worker| {
+        state.labels(worker).get("host").map_or_else(|| worker.agent.to_string(), ToString::to_string)
+    };
+    let hosts: BTreeSet<String> = state.workers().filter(is_affected).map(host_name).collect();
+    if hosts.is_empty() {
+        return Ok(());
+    }
+
+    let named = Vec::from_iter(hosts.iter().take(MAX_NAMED_HOSTS).map(String::as_str));
+    let rest = hosts.len() - named.len();
+    let rest = if rest == 0 { String::new() } else { format!(" and {rest} more") };
+    let text = format!(
+        "the workers of these hosts would leave service, because they cannot isolate jobs: {}{rest}",
+        named.join(", ")
+    );
+    Err(Failure::new(reasons::HOSTS_NOT_ISOLATED, text).with("hosts", named.join(",")))
 }
 
 #[cfg(test)]

@@ -19,7 +19,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use remuda_registry::limits::IDLE_HEALTH_LEVEL;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{AgentId, PoolId, Revision, SessionId, State, WorkerId};
 use remuda_wire::convert::agent::worker_assignment_to_proto;
@@ -52,7 +51,7 @@ pub(crate) struct AssignmentStream {
     unsent: UnsentChanges,
     /// The revision up to which all changes have been sent, on this stream or an earlier one.
     sent: Revision,
-    /// For each of the agent's pools, the version of the settings whose idle checks were sent, or zero.
+    /// For each of the agent's pools, the version of the idle checks that were sent, or zero.
     sent_checks: BTreeMap<PoolId, u64>,
     /// The time from which `sent_checks` is compared with the pools again.
     next_checks_due: Instant,
@@ -221,11 +220,13 @@ impl AssignmentStream {
 
         self.replica.node.read(|state| {
             let level = state.feature_level();
-            let agent = state.agent(&self.agent).filter(|agent| !agent.is_custom() && level >= IDLE_HEALTH_LEVEL);
+            let agent = state.agent(&self.agent).filter(|agent| !agent.is_custom());
             let changed = self.sent_checks.iter_mut().filter_map(|(pool, sent)| {
-                let pool = state.pool(pool).filter(|pool| pool.generation != *sent)?;
-                let check = idle_check_to_proto(pool, agent?.is_host_measured(&pool.spec, level));
-                portion.try_reserve(&check).then(|| *sent = pool.generation).map(|()| check)
+                // The checks depend on the settings and on the level. Both only grow, so their sum changes with either.
+                let pool = state.pool(pool)?;
+                let version = Some(pool.generation + u64::from(level)).filter(|version| version != sent)?;
+                let check = idle_check_to_proto(pool, agent?.is_host_measured(&pool.spec, level), level);
+                portion.try_reserve(&check).then(|| *sent = version).map(|()| check)
             });
             changed.collect()
         })

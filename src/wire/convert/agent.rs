@@ -13,7 +13,7 @@ use remuda_registry::worker::Obligation;
 use remuda_registry::worker::{RunStage, Worker, WorkerState};
 use remuda_registry::{AgentId, Command, LogTime, Millis, SessionId, State, Token, WorkerId};
 
-use super::plan::{FrozenPlan, cleaning_plan_to_proto, receipt_from_proto};
+use super::plan::{FrozenPlan, cleaning_plan_to_proto, isolation_to_proto, receipt_from_proto};
 use super::worker::{capabilities_from_proto, retired_reason_code, run_stage_code, worker_state_to_proto};
 use super::{Violations, duration, limits, upper_snake_case};
 use crate::execution_endpoint::ExecutionEndpoint;
@@ -26,6 +26,9 @@ pub const COMMANDS_CAPABILITY: &str = remuda_registry::agent::COMMANDS_CAPABILIT
 /// The name of the capability that an agent with `commands = false` lists if it has `measure_host = true`. With
 /// `measure_host = false`, it lists it as missing.
 pub const MEASURE_HOST_CAPABILITY: &str = remuda_registry::agent::MEASURE_HOST_CAPABILITY;
+/// The name of the capability that an agent lists as missing if finishing the upgrade would take its workers out of
+/// service.
+pub const ISOLATION_CAPABILITY: &str = remuda_registry::agent::ISOLATION_CAPABILITY;
 
 /// Parses an agent ID.
 ///
@@ -287,6 +290,7 @@ pub fn worker_assignment_to_proto(state: &State, id: &WorkerId, now: LogTime) ->
     if let Some(plan) = assignment.run.as_mut().and_then(|run| run.plan.as_mut()) {
         plan.lease_start_wall_ms = worker.uncleaned_lease_start().unwrap_or_default();
         plan.wait_for_processes = settings.is_some_and(|(_, spec)| spec.waits_for_processes(state.feature_level()));
+        plan.isolation = settings.map(|(_, spec)| isolation_to_proto(&spec.plan, state.feature_level()));
         plan.starts_after_processes = worker.awaited_processes().is_some_and(|awaited| awaited.until > now);
 
         if worker.only_checks() && worker.stop_only().is_none() {
@@ -339,6 +343,7 @@ fn assignment_to_proto(state: &State, worker: &Worker, frozen: Option<FrozenPlan
                 stop_grace: Some(duration(frozen.map_or(Millis(0), |frozen| frozen.spec.cleaning.stop_grace))),
                 folders: frozen.map(|frozen| frozen.spec.plan.folders.clone()).unwrap_or_default(),
                 interrupted: lease.interrupted,
+                isolation: frozen.map(|frozen| isolation_to_proto(&frozen.spec.plan, state.feature_level())),
                 root: frozen.and_then(|frozen| super::root::root_settings_to_proto(&frozen.spec.plan)),
                 cache: settings_with_cache
                     .and_then(|frozen| state.current_cache_name(&worker.id.pool, frozen.spec, &lease.job_labels))

@@ -119,17 +119,32 @@ fn step_kind_to_proto(kind: &StepKind) -> v1::step::Kind {
     }
 }
 
-/// Builds the checks that an agent keeps running on a pool's idle workers. `is_measured` says whether the thresholds
-/// apply to that agent.
-pub fn idle_check_to_proto(pool: &remuda_registry::pool::Pool, is_measured: bool) -> v1::IdleCheck {
+/// Builds the checks that an agent keeps running on a pool's idle workers at this feature `level`. `is_measured` says
+/// whether the thresholds apply to that agent.
+pub fn idle_check_to_proto(pool: &remuda_registry::pool::Pool, is_measured: bool, level: u32) -> v1::IdleCheck {
+    let isolation = Some(isolation_to_proto(&pool.spec.plan, level));
+    let check = v1::IdleCheck { pool: crate::name::pool_name(&pool.id), isolation, ..Default::default() };
+    if level < remuda_registry::limits::IDLE_HEALTH_LEVEL {
+        return check;
+    }
+
     let mut thresholds = health::health_to_proto(&pool.spec);
     let mut probes = std::mem::take(&mut thresholds.probes);
     mark_templates(&mut [], &mut probes);
     v1::IdleCheck {
-        pool: crate::name::pool_name(&pool.id),
         probes,
         thresholds: is_measured.then_some(thresholds),
         folders: pool.spec.plan.folders.clone(),
+        ..check
+    }
+}
+
+/// Describes the isolation that the jobs of a pool with this plan need at this feature `level`.
+pub(super) fn isolation_to_proto(plan: &remuda_registry::plan::CleaningPlan, level: u32) -> v1::JobIsolation {
+    v1::JobIsolation {
+        enforced: level >= remuda_registry::limits::ISOLATION_LEVEL,
+        guarded: plan.steps.iter().filter_map(step_parameters::guarded_paths).flatten().collect(),
+        has_fresh_roots: plan.root().is_some(),
     }
 }
 
@@ -295,6 +310,7 @@ pub(crate) fn cleaning_plan_to_proto(pool_settings: FrozenPlan<'_>, run: &Cleani
         wait_for_processes: false,
         starts_after_processes: false,
         lease_start_wall_ms: 0,
+        isolation: None,
         report_progress_at_once: spec.cleaning.start_within.min(spec.cleaning.queue_max) < HEARTBEAT_ALLOWANCE,
         honor_probe_periods: !plan.probes.is_empty() && plan.has_time_for_probes(),
         root: root::root_settings_to_proto(&plan),

@@ -97,13 +97,18 @@ pub(super) fn parameters_to_proto(step: &PlanStep) -> (Vec<String>, Option<v1::W
     let list = |name: &str| step.parameters.get(name).and_then(|text| serde_json::from_str(text).ok());
     let webhook = step.parameters.get(WEBHOOK_PARAMETER).map(|url| v1::Webhook { url: url.clone() });
     let number = |name: &str| step.parameters.get(name).and_then(|text| text.parse().ok());
-    let rules = list(GUARDED_PATHS_PARAMETER).map(|guarded| v1::BaselineRules {
+    let rules = guarded_paths(step).map(|guarded| v1::BaselineRules {
         guarded,
         allowed: list(ALLOWED_DIFFERENCES_PARAMETER).unwrap_or_default(),
         growth_bytes: number(GROWTH_BYTES_PARAMETER),
         growth_inodes: number(GROWTH_INODES_PARAMETER),
     });
     (list(COMMAND_PARAMETER).unwrap_or_default(), webhook, rules)
+}
+
+/// Returns the paths that a step guards, or `None` if it has no baseline rules.
+pub(super) fn guarded_paths(step: &PlanStep) -> Option<Vec<String>> {
+    serde_json::from_str(step.parameters.get(GUARDED_PATHS_PARAMETER)?).ok()
 }
 
 /// Checks that a command names a program and that its arguments are within limits. Only the agent can tell whether the

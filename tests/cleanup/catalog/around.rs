@@ -37,7 +37,8 @@ const WITH_BASELINE: Kind =
 
 /// The explanation for leftovers that have no identifiable owner, and are only known not to have been in the baseline.
 const OWNER_UNKNOWN: &str = "jobs have the agent's user there, so that nothing says whose it is";
-const GUARDED: &str = "it is guarded: what was there only an operator has, and the agent changes nothing of it";
+/// The setups whose agents can make a guarded path read-only. The others keep their workers out of service.
+const GUARDING: &[AgentSetup] = &[AgentSetup::Strong, AgentSetup::User];
 
 const fn cleaning_failed(evidence_text: &'static str, why: &'static str) -> Expected {
     Expected::Maintenance { reason: "CLEANING_FAILED", evidence_text, why }
@@ -120,36 +121,19 @@ pub(super) const KINDS: &[Kind] = &[
             dirty"#,
         observed_as: "guarded/file",
         configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &["outside/guarded/file"]),
-        expected: cleaning_failed("outside/guarded/file is file of 8 bytes", GUARDED),
-        repair_script: r#"printf precious > "$HOMEFOLDER/outside/guarded/file""#,
+        setups: GUARDING,
         in_sample: true,
         ..WITH_BASELINE
     },
     Kind {
-        // Every job can write to this directory, whether or not it is contained.
+        // Without the guard, every job could write to this directory, because the agents share it.
         name: "file-in-a-guarded-folder-that-all-may-write",
         script: r#"
-            echo x > "$OUTSIDE/dirt" || { [ "$work" = /work ] && refused "write to what is shown"; exit 1; }
+            echo x > "$OUTSIDE/dirt" || refused "change what is guarded"
             dirty"#,
         observed_as: "outside/dirt",
         configure_pool: |spec| set_cleaning_steps(spec, &[Step::Baseline], &["outside"]),
-        expected: cleaning_failed("outside is folder of 3 entries", GUARDED),
-        repair_script: r#"rm "$HOMEFOLDER/outside/dirt""#,
-        ..WITH_BASELINE
-    },
-    Kind {
-        name: "file-in-a-guarded-tmp",
-        script: r#"
-            echo x > /tmp/dirt || refused "write to /tmp"
-            dirty"#,
-        observed_as: "/tmp/dirt",
-        configure_pool: |spec| {
-            let rules = v1::BaselineRules { guarded: vec!["/tmp".to_owned()], ..Default::default() };
-            spec.cleaning.get_or_insert_default().baseline = Some(rules);
-        },
-        expected: cleaning_failed("guarded=1 [/tmp is folder of ", GUARDED),
-        setups: &[AgentSetup::Bare, AgentSetup::BareUser],
-        repair_script: "rm /tmp/dirt",
+        setups: GUARDING,
         ..WITH_BASELINE
     },
     Kind {

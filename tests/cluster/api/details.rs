@@ -147,6 +147,7 @@ async fn check_first_cleaning_run(cluster: &Cluster, fake_agent: &FakeAgent) -> 
         wait_for_processes: true,
         starts_after_processes: false,
         lease_start_wall_ms: 0,
+        isolation: Some(v1::JobIsolation { enforced: true, ..Default::default() }),
         version: 1,
         generation: pool.generation,
         steps: cleaning.steps,

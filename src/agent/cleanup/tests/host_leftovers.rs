@@ -116,86 +116,27 @@ fn plan_guarding(path: &str) -> CleaningPlan {
 }
 
 #[tokio::test]
-async fn guarded_paths_are_compared_with_the_clean_baseline() {
+async fn guarded_paths_are_compared_until_the_guard_is_enforced() {
     let bench = TestHost::uncontained(&["cgroup"]);
-    let guarded = bench.outside.join("guarded");
-    fs::write(&guarded, "precious").unwrap();
-    let plan = plan_guarding(guarded.to_str().unwrap());
-    let outcome = async |run| {
-        let receipt = clean(&bench, run, &plan).await;
-        let last = step(&receipt, "baseline").clone();
-        (last.outcome(), last.left, last.evidence)
-    };
-    assert_eq!(outcome(1).await, (Outcome::Done, 0, String::new()), "there is no baseline to compare with");
-    fs::write(&guarded, "precioua").unwrap();
-    for run in [2, 3] {
-        let (found, left, evidence) = outcome(run).await;
-        assert_eq!((found, left), (Outcome::Failed, 1), "run {run} must still report the change: {evidence}");
-        assert!(evidence.starts_with(&format!("guarded=1 [{}", guarded.display())), "{evidence}");
-    }
-    fs::write(&guarded, "precious").unwrap();
-    assert_eq!(outcome(4).await.0, Outcome::Done, "the step must pass once the change is undone");
-    fs::remove_file(&guarded).unwrap();
-    assert_eq!(outcome(5).await.0, Outcome::Failed, "a deletion must count as a change");
-    fs::write(&guarded, "precious").unwrap();
-    assert_eq!(outcome(6).await.0, Outcome::Done);
-}
-
-#[tokio::test]
-async fn guarded_directory_is_compared_by_its_contents() {
-    let bench = TestHost::uncontained(&["cgroup"]);
-    let tools = bench.outside.join("tools");
-    let version = tools.join("etc/version");
-    fs::create_dir_all(tools.join("etc")).unwrap();
+    let version = bench.outside.join("tools/version");
+    fs::create_dir(bench.outside.join("tools")).unwrap();
     fs::write(&version, "1.2").unwrap();
-    let plan = plan_guarding(tools.to_str().unwrap());
-    let baseline_step = async |run| step(&clean(&bench, run, &plan).await, "baseline").clone();
-    assert_eq!(baseline_step(1).await.outcome(), Outcome::Done);
+    let mut plan = plan_guarding(bench.outside.to_str().unwrap());
+    assert_eq!(step(&clean(&bench, 1, &plan).await, "baseline").outcome(), Outcome::Done);
 
-    fs::write(&version, "1.3").unwrap();
+    // The times of files advance in ticks of the kernel's clock.
+    let written = |path: &std::path::Path| path.metadata().unwrap().modified().unwrap();
+    while written(&version) <= written(&bench.roots.folder().join("baseline.json")) {
+        fs::write(&version, "1.3").unwrap();
+    }
     for run in [2, 3] {
-        let result = baseline_step(run).await;
-        assert_eq!((result.outcome(), result.left), (Outcome::Failed, 1), "run {run}");
-        assert!(result.evidence.starts_with(&format!("guarded=1 [{} is", tools.display())), "{}", result.evidence);
+        let result = step(&clean(&bench, run, &plan).await, "baseline").clone();
+        assert_eq!(result.evidence, format!("guarded=1 [{}]", bench.outside.display()), "run {run}");
+        assert_eq!(result.outcome(), Outcome::Failed);
     }
 
-    // The restored file has another inode and modification time.
-    fs::remove_file(&version).unwrap();
-    fs::write(&version, "1.2").unwrap();
-    assert_eq!(baseline_step(4).await.outcome(), Outcome::Done);
-}
-
-#[tokio::test]
-async fn receipt_reports_guarded_files_that_were_not_read() {
-    let bench = TestHost::uncontained(&["cgroup"]);
-    let images = bench.outside.join("images");
-    fs::create_dir(&images).unwrap();
-    fs::File::create(images.join("sparse")).unwrap().set_len(1 << 30).unwrap();
-
-    let receipt = clean(&bench, 1, &plan_guarding(images.to_str().unwrap())).await;
-
-    let result = step(&receipt, "baseline");
-    let expected = format!("size-only=1 [1 of the files in {}]", images.display());
-    assert_eq!((result.outcome(), &result.evidence), (Outcome::Done, &expected));
-
-    // Unit tests have a lower limit on the number of entries.
-    (0..6_000).for_each(|number| fs::write(images.join(number.to_string()), "").unwrap());
-    let receipt = clean(&bench, 2, &plan_guarding(images.to_str().unwrap())).await;
-    let evidence = &step(&receipt, "baseline").evidence;
-    assert!(evidence.contains(&format!("not-compared=1 [{} has too many entries]", images.display())), "{evidence}");
-}
-
-#[tokio::test]
-async fn guarded_path_changed_by_a_later_hook_is_residue() {
-    let bench = TestHost::uncontained(&["cgroup"]);
-    let guarded = bench.outside.join("guarded");
-    fs::write(&guarded, "precious").unwrap();
-    let mut plan = plan_guarding(guarded.to_str().unwrap());
-    assert!(clean(&bench, 1, &plan).await.steps.iter().all(|step| step.observed));
-    plan.steps.push(hook("sloppy", &format!("echo x > {}", guarded.display()), Duration::from_secs(10)));
-    let receipt = clean(&bench, 2, &plan).await;
-    let last = receipt.steps.last().unwrap();
-    assert!(last.outcome() == Outcome::Failed && last.evidence.contains("residue=1 [guarded "), "{last:#?}");
+    plan.isolation = Some(remuda_wire::v1::JobIsolation { enforced: true, ..Default::default() });
+    assert_eq!(step(&clean(&bench, 4, &plan).await, "baseline").outcome(), Outcome::Done);
 }
 
 /// The tags of the tests that leave files in shared memory.

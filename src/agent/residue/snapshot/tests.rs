@@ -1,7 +1,5 @@
 //! Tests the comparison of two host snapshots.
 
-use std::os::unix::fs::MetadataExt;
-
 use remuda_wire::v1::{BaselineRules, Step};
 
 use super::*;
@@ -64,41 +62,15 @@ fn differences(before: &HostSnapshot, now: &HostSnapshot) -> Vec<SnapshotDiffere
 fn allowed_items_match_by_prefix() {
     let allowed = |allowed: &[&str]| {
         let allowed = allowed.iter().map(|prefixes| (*prefixes).to_owned()).collect();
-        let rules = BaselineRules { guarded: vec!["/g".to_owned()], allowed, ..Default::default() };
+        let rules = BaselineRules { allowed, ..Default::default() };
         let step = Step { kind: Kind::Baseline.into(), baseline: Some(rules), ..Step::default() };
         SnapshotScope::from_plan(&CleaningPlan { steps: vec![step], ..CleaningPlan::default() })
     };
     let before = snapshot_with(SOCKETS_CATEGORY, &[]);
-    let mut now = snapshot_with(SOCKETS_CATEGORY, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]);
+    let now = snapshot_with(SOCKETS_CATEGORY, &["tcp 1.2.3.4:80 of 0", "tcp 1.2.3.4:81 of 0"]);
     let left =
         |now: &HostSnapshot, prefixes: &[&str]| now.differences_from(Some(&before), false, &allowed(prefixes)).len();
     assert_eq!([left(&now, &[]), left(&now, &["sockets tcp 1.2.3.4:80"]), left(&now, &["sockets"])], [2, 1, 0]);
-    let mut guarded = before.clone();
-    guarded.guarded.insert("/g".to_owned(), "one".to_owned());
-    now.guarded.insert("/g".to_owned(), "two".to_owned());
-    assert_eq!(left(&now, &["sockets"]), 0, "there is no baseline to compare with");
-    let found = now.differences_from(Some(&guarded), false, &allowed(&["sockets"]));
-    assert_eq!(lines(&found), ["/g is two; was one"]);
-}
-
-#[test]
-fn guarded_directory_is_comparable_with_a_baseline_that_has_no_digest() {
-    let tools = tempfile::tempdir().unwrap();
-    let snapshot_of_version = |version: &str| {
-        std::fs::write(tools.path().join("version"), version).unwrap();
-        let (summary, digest) = guarded::summarize_path(tools.path(), None).unwrap();
-        let guarded = [("/g".to_owned(), summary)].into();
-        HostSnapshot { guarded, digests: [("/g".to_owned(), digest.unwrap())].into(), ..HostSnapshot::default() }
-    };
-    let status = tools.path().metadata().unwrap();
-    let summary =
-        format!("folder of 1 entries, 3 bytes, {:o} of {}:{}", status.mode() & 0o7777, status.uid(), status.gid());
-    let released = serde_json::from_value(serde_json::json!({"subjects": {}, "guarded": {"/g": summary}})).unwrap();
-
-    assert_eq!(differences(&released, &snapshot_of_version("1.2")), []);
-    assert_eq!(differences(&released, &snapshot_of_version("1.10")).len(), 1);
-    let found = differences(&snapshot_of_version("1.2"), &snapshot_of_version("1.3"));
-    assert_eq!(lines(&found), ["/g is folder of equal size, but differs; last changed: version"]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Adapts the host's /etc/hosts for a fresh root file system.
+//! Adapts the host's /etc/hosts for a job.
 //!
 //! Many distributions give the host's own name a loopback address. In a private network that address is the job's, so
 //! the name gets the address at which the job can reach the host.
@@ -34,6 +34,18 @@ fn move_host_names(line: &str, root_name: &str, (host_name, host_address): (&str
     });
     let kept = if kept.is_empty() { String::new() } else { format!("{address} {}\n", kept.join(" ")) };
     (!moved.is_empty()).then(|| format!("{kept}{host_address} {}\n", moved.join(" ")))
+}
+
+/// Rewrites /etc/hosts for a job that has the host's name but not its address. Programs such as Spark and Erlang listen
+/// on their own name and connect to it, so the name must lead to the job.
+pub(super) fn with_own_name_on_loopback(of_host: &str, own_name: &str) -> String {
+    let rewrite = |line: &str| {
+        let (address, names) = line.trim_start().split_once(char::is_whitespace)?;
+        let is_own = names.split('#').next()?.split_whitespace().any(|name| name.eq_ignore_ascii_case(own_name));
+        (is_own && !address.parse::<IpAddr>().ok()?.is_loopback()).then(|| format!("{OWN_NAME_ADDRESS} {names}"))
+    };
+    let lines = of_host.lines().map(|line| rewrite(line).unwrap_or_else(|| line.to_owned()) + "\n");
+    lines.chain([format!("{OWN_NAME_ADDRESS} {own_name}\n")]).collect()
 }
 
 #[cfg(test)]

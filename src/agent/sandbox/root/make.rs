@@ -8,7 +8,7 @@
 //!
 //! * The maker enters the token's cgroup before it starts any process.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Read as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::chown;
@@ -60,7 +60,7 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     layers::prepare_root_mounts(directory, &spec, &namespaces.user)?;
     failpoint::hit("agent.root.after_layers");
     if spec.network.needs_pasta() {
-        network::allow_tun_access(&staging)?;
+        network::allow_tun_access()?;
     }
     resource_limits::lift_hard_limits();
 
@@ -68,31 +68,25 @@ fn create_root(directory: &Path, group: &Path) -> io::Result<Id> {
     rustix::thread::set_thread_groups(&[])?;
     move_into_link_name_space(namespaces.user.as_fd(), Some(LinkNameSpaceType::User))
         .context("enter the user namespace")?;
-    let log = directory.join("pasta.log");
     let mut pasta = None;
     if let Some(namespace) = &namespaces.network {
-        pasta =
-            spec.network.needs_pasta().then(|| spec.network.start_pasta(namespace, File::create(&log)?)).transpose()?;
+        let start = || spec.network.start_pasta(namespace, (0, 0));
+        pasta = spec.network.needs_pasta().then(start).transpose()?;
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).context("enter the network")?;
-        network::bring_up_loopback()?;
+        network::configure_namespace()?;
         super::filter::drop_flagless_tcp_segments();
     }
     failpoint::hit("agent.root.after_network");
     unshare(UnshareFlags::NEWPID).context("create a pid namespace")?;
-    keep_all_capabilities_on_exec()?;
+    privileges::keep_capabilities_on_exec(CapabilitySet::all())?;
     let mut command = Launcher::reexecuting_current_process().command(&HelperTask::FirstOfRoot {})?;
     let (mut reader, writer) = io::pipe()?;
     let mut first = command.env_clear().stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
     drop(command);
     failpoint::hit("agent.root.after_first");
-    if pasta.map(|mut pasta| pasta.wait()).transpose()?.is_some_and(|ended| !ended.success()) {
+    if let Some(Err(error)) = pasta.map(network::Pasta::wait_until_ready) {
         let _ = first.kill();
-        let log = fs::read_to_string(&log).unwrap_or_default();
-        let mut lines = log.lines().filter(|line| !line.ends_with("to syslog"));
-        return Err(io::Error::other(format!(
-            "pasta failed to set up the network: {}",
-            lines.next_back().unwrap_or_default()
-        )));
+        return Err(error);
     }
     let id = process::read(first.id().cast_signed())?.map(|first| first.id);
     // Closing its input tells the first process that the network is ready.
@@ -125,16 +119,4 @@ fn enter_cgroups(group: &Cgroup, spec: &RootSpec) -> io::Result<()> {
     let _ = fs::write(job.path().join("pids.max"), spec.processes.to_string());
     spec.cpus.iter().try_for_each(|limit| limit.apply(Some(group)))?;
     spec.memory.iter().try_for_each(|limit| limit.set(Some(&job)).and_then(|()| limit.enter()))
-}
-
-/// Lets the next executed program keep all capabilities in the user namespace, where its user is not yet root.
-fn keep_all_capabilities_on_exec() -> io::Result<()> {
-    let mut sets = rustix::thread::capabilities(None)?;
-    sets.inheritable = sets.permitted;
-    rustix::thread::set_capabilities(None, sets)?;
-    let all = (0..u64::BITS).map(|number| CapabilitySet::from_bits_retain(1 << number));
-    for capability in all.filter(|capability| sets.permitted.contains(*capability)) {
-        rustix::thread::configure_capability_in_ambient_set(capability, true)?;
-    }
-    Ok(())
 }

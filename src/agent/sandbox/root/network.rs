@@ -1,29 +1,29 @@
-//! Sets up the network of a job's fresh root file system. The job either shares the host's network or gets a private
-//! one. For a private network, the user-mode network stack `pasta` opens ordinary connections on the host, under the
-//! user IDs that are mapped into the root.
+//! Sets up a job's private network, in a fresh root or with the host's files (see `private_network`). The user-mode
+//! network stack `pasta` turns its traffic into ordinary connections of an unprivileged user on the host.
 //!
-//! The host's routes and firewall are not changed. The root gets its own address, because by default pasta would copy
+//! The host's routes and firewall are not changed. The job gets its own address, because by default pasta would copy
 //! the host's, making services at that address, such as a proxy or resolver, unreachable.
 //!
 //! # Invariants
 //!
-//! * No port is forwarded in either direction, and no address reaches the host's loopback interface except for its DNS
-//!   resolver.
+//! * Pasta forwards no port in either direction, and no address reaches the host's loopback interface except for its
+//!   DNS resolver.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read as _, Seek as _};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use rustix::fs::FileType;
+use rustix::fs::{FileType, MemfdFlags};
+use rustix::mount::MountFlags;
 use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use serde::{Deserialize, Serialize};
 
-use super::hosts::hosts_file;
+use super::hosts::{hosts_file, with_own_name_on_loopback};
 use super::{ErrorContext as _, devices};
 use crate::os::cgroup::Cgroup;
 use crate::os::kernel;
@@ -37,6 +37,8 @@ const RESOLVER_ADDRESS: &str = "192.0.0.3";
 /// The options that stop pasta from forwarding ports to the host's loopback interface and mapping the gateway to it.
 const PASTA_ISOLATION_OPTIONS: [&str; 9] = ["--no-map-gw", "-t", "none", "-u", "none", "-T", "none", "-U", "none"];
 const TUN_DEVICE: &str = "/dev/net/tun";
+const HOSTS_FILE: &str = "/etc/hosts";
+const RESOLVERS_FILE: &str = "/etc/resolv.conf";
 
 /// The network configuration of a job's fresh root file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,24 +58,33 @@ impl NetworkConfig {
     /// Builds the network configuration for a fresh root file system with this host name, from the host's current
     /// network.
     pub(crate) fn of_host(is_private: bool, name: &str) -> Self {
-        let read = |path: &str| String::from_utf8_lossy(&kernel::read(path).unwrap_or_default()).into_owned();
-        let hosts = read("/etc/hosts");
-        let resolvers = read("/etc/resolv.conf");
+        let hosts = read_text(HOSTS_FILE);
         if !is_private {
-            return Self { hosts: hosts_file(&hosts, name, None), resolvers, ..Self::default() };
+            return Self {
+                hosts: hosts_file(&hosts, name, None),
+                resolvers: read_text(RESOLVERS_FILE),
+                ..Self::default()
+            };
         }
-        let routes = read("/proc/net/route");
-        let route = default_route(&routes);
-        let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let host_address = route.and_then(|(_, route)| address_on_route(route)).and_then(source_address_towards);
-        let is_default_route = |route: &str| route.starts_with(&format!("{:032} 00 ", 0)) && !route.ends_with(" lo");
-        let has_ipv6 = read("/proc/net/ipv6_route").lines().any(is_default_route);
+        let routes = read_text("/proc/net/route");
+        let address =
+            default_route(&routes).and_then(|(_, route)| address_on_route(route)).and_then(source_address_towards);
+        let host_name = host_name();
         Self {
-            is_own: is_private,
-            interface: route.map(|(interface, _)| interface.to_owned()),
-            has_ipv6,
-            hosts: hosts_file(&hosts, name, host_address.map(|address| (host_name.as_str(), address))),
-            resolvers: rewrite_resolvers(&resolvers),
+            hosts: hosts_file(&hosts, name, address.map(|address| (host_name.as_str(), address))),
+            ..Self::private()
+        }
+    }
+
+    /// Builds the configuration of a private network from the host's current one, without a list of hosts.
+    pub(crate) fn private() -> Self {
+        let is_default_route = |route: &str| route.starts_with(&format!("{:032} 00 ", 0)) && !route.ends_with(" lo");
+        Self {
+            is_own: true,
+            interface: default_route(&read_text("/proc/net/route")).map(|(interface, _)| interface.to_owned()),
+            has_ipv6: read_text("/proc/net/ipv6_route").lines().any(is_default_route),
+            hosts: String::new(),
+            resolvers: rewrite_resolvers(&read_text(RESOLVERS_FILE)),
         }
     }
 
@@ -83,13 +94,12 @@ impl NetworkConfig {
     }
 
     /// Returns `true` if the job has a private network with outside access, which requires pasta.
-    pub(super) fn needs_pasta(&self) -> bool {
+    pub(crate) fn needs_pasta(&self) -> bool {
         self.is_own && (self.interface.is_some() || self.has_ipv6)
     }
 
-    /// Starts pasta for this network namespace. The returned process exits once the network is ready, leaving a daemon
-    /// to serve it.
-    pub(super) fn start_pasta(&self, namespace: &File, log: File) -> io::Result<Child> {
+    /// Starts pasta for this network namespace, as this user and group.
+    pub(crate) fn start_pasta(&self, namespace: &File, (uid, gid): (u32, u32)) -> io::Result<Pasta> {
         let missing = || io::Error::other("package passt is missing: install it, or set root.network = \"host\"");
         let mut pasta = Command::new(find_pasta().ok_or_else(missing)?);
         pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(PASTA_ISOLATION_OPTIONS);
@@ -108,8 +118,47 @@ impl NetworkConfig {
         }
         // Pass the namespace as standard input, since newer releases close all other descriptors at startup.
         pasta.args(["--netns-only", "--no-netns-quit", "--netns", "/proc/self/fd/0"]).stdin(namespace.try_clone()?);
-        pasta.env_clear().current_dir("/").stdout(log.try_clone()?).stderr(log).uid(0).gid(0).spawn().context("pasta")
+        let log = File::from(rustix::fs::memfd_create("pasta", MemfdFlags::CLOEXEC)?);
+        pasta.env_clear().current_dir("/").stdout(log.try_clone()?).stderr(log.try_clone()?).uid(uid).gid(gid);
+        Ok(Pasta { process: pasta.spawn().context("pasta")?, log })
     }
+}
+
+/// A pasta process that exits once the network is ready, and leaves a daemon to serve it.
+pub(crate) struct Pasta {
+    process: Child,
+    log: File,
+}
+
+impl Pasta {
+    pub(crate) fn wait_until_ready(mut self) -> io::Result<()> {
+        if self.process.wait()?.success() {
+            return Ok(());
+        }
+        let mut log = String::new();
+        let _ = self.log.rewind().and_then(|()| self.log.read_to_string(&mut log));
+        let cause = log.lines().rfind(|line| !line.ends_with("to syslog")).unwrap_or_default();
+        Err(io::Error::other(format!("pasta failed to set up the network: {cause}")))
+    }
+}
+
+/// Returns the files of the host that must differ for a job with a private network, each with its new contents. A job
+/// that may change the host keeps the real /etc/hosts.
+pub(crate) fn files_in_host_view(is_host_read_only: bool) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
+    let adapt = |path, rewrite: fn(&str) -> String| {
+        let original = Some(read_text(path)).filter(|text| !text.is_empty())?;
+        Some(rewrite(&original)).filter(|text| *text != original).map(|text| (path, text.into_bytes()))
+    };
+    let hosts = adapt(HOSTS_FILE, |hosts| with_own_name_on_loopback(hosts, &host_name()));
+    adapt(RESOLVERS_FILE, rewrite_resolvers).into_iter().chain(hosts.filter(|_| is_host_read_only))
+}
+
+fn read_text(path: &str) -> String {
+    String::from_utf8_lossy(&kernel::read(path).unwrap_or_default()).into_owned()
+}
+
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Returns the path of pasta, or `None` if it is not installed.
@@ -176,19 +225,22 @@ fn rewrite_resolvers(resolvers: &str) -> String {
     lines.collect()
 }
 
-/// Lets pasta create its interface on hosts where only root may open the TUN device. This only affects the mount
-/// namespace of the process that creates the root file system.
-pub(super) fn allow_tun_access(staging: &Path) -> io::Result<()> {
-    let tun = fs::metadata(TUN_DEVICE).context(format_args!("root.network = \"own\" needs {TUN_DEVICE}"))?;
+/// Lets pasta create its interface on hosts where only root may open the TUN device. The caller must have its own mount
+/// namespace.
+pub(crate) fn allow_tun_access() -> io::Result<()> {
+    let tun = fs::metadata(TUN_DEVICE).context(format_args!("a private network needs {TUN_DEVICE}"))?;
     if tun.mode() & 0o006 != 0o006 {
-        devices::create_device_node(&staging.join("tun"), FileType::CharacterDevice, tun.rdev(), 0o666)?;
-        rustix::mount::mount_bind(staging.join("tun"), TUN_DEVICE).context(TUN_DEVICE)?;
+        rustix::mount::mount("tmpfs", "/dev/net", "tmpfs", MountFlags::NOSUID, c"mode=0755").context(TUN_DEVICE)?;
+        devices::create_device_node(Path::new(TUN_DEVICE), FileType::CharacterDevice, tun.rdev(), 0o666)?;
     }
     Ok(())
 }
 
-/// Brings up the loopback interface in this process's new network namespace.
-pub(super) fn bring_up_loopback() -> io::Result<()> {
+/// Brings up the loopback interface in this thread's new network namespace, and limits its TCP send buffers.
+pub(crate) fn configure_namespace() -> io::Result<()> {
+    // Pasta drops the packets of a sender with a larger buffer, which makes uploads stall.
+    fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 16384 131072").context("tcp_wmem")?;
+
     const NLM_F_REQUEST: u16 = 1;
     const RTM_NEWLINK: u16 = 16;
     let index = 1_u32.to_ne_bytes();

@@ -15,15 +15,15 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FileType, Mode, OFlags};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 
 use super::{
     FilesystemView, SHARED_MEMORY_DIRECTORY, UMASK, attach_mount, clone_mount_tree, clone_private_directories,
-    directories_to_hide, disable_device, make_read_only, mount, mount_kernel_file_systems, named_paths, path_error,
-    resolve_directory, unshare_mounts,
+    directories_to_hide, disable_device, is_directory, make_read_only, mount, mount_kernel_file_systems, named_paths,
+    path_error, read_only, resolve_directory, unshare_mounts,
 };
 use crate::os::process;
 use crate::sandbox::{Caller, ProcessSpec, shared};
@@ -54,6 +54,11 @@ pub(in crate::sandbox) fn enter_callers_view(
         unshare_mounts(UnshareFlags::empty())?;
     }
     view.hidden_devices.iter().try_for_each(|node| disable_device(node))?;
+    // The worker's directories stay writable below a guarded one.
+    let folders = view.folders.iter().filter(|_| !view.guarded.is_empty());
+    let folders: Vec<_> = folders.map(|it| Ok((it, clone_mount_tree(it)?))).collect::<io::Result<_>>()?;
+    read_only::guard(&view.guarded)?;
+    folders.iter().try_for_each(|(point, tree)| attach_mount(tree, point))?;
 
     let points: Vec<_> = private.iter().map(|(point, _)| point.clone()).chain(memory.clone()).collect();
     let is_private = |path: &Path| points.iter().any(|point| path.starts_with(point));
@@ -110,10 +115,6 @@ fn clone(named: &named_paths::NamedPath) -> io::Result<OwnedFd> {
         | OpenTreeFlags::AT_RECURSIVE;
     let tree = rustix::mount::open_tree(&named.file, c"", flags)?;
     if named.is_writable { Ok(tree) } else { make_read_only(&tree, &named.path).map(|()| tree) }
-}
-
-fn is_directory(file: &OwnedFd) -> bool {
-    rustix::fs::fstat(file).is_ok_and(|status| FileType::from_raw_mode(status.st_mode) == FileType::Directory)
 }
 
 /// Opens `path` without following symlinks, and creates it and its parents if they are missing.

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use super::{chown_extra_directory, create_private_directories, lease_variables};
+use super::{chown_extra_directory, create_private_directories, guarded_paths, lease_variables};
 use crate::host::{LeasePaths, job_access, outcome_file};
 use crate::sandbox::{self, Caller, Containment, FilesystemView};
 use crate::supervisor::JobSpec;
@@ -17,6 +17,7 @@ pub(super) fn create_directories(
     lease: &LeasePaths,
     directories: &[PathBuf],
     caller: &Caller,
+    job: &JobSpec,
 ) -> io::Result<Containment> {
     let worker = lease.roots();
     let host = worker.host();
@@ -48,6 +49,7 @@ pub(super) fn create_directories(
         private: lease.folder(),
         hidden_devices: worker.hidden_devices(),
         folders: directories.to_vec(),
+        guarded: guarded_paths(job),
         ..FilesystemView::default()
     });
     let caller = Some(Box::new(caller.clone()));

@@ -283,6 +283,7 @@ fn job_spec(request: &EnterRequest, assigned: AssignedLease, entered: EnteredBy)
         command: request.command.iter().map(|word| encode_argument(word)).collect(),
         env: request.env.iter().filter_map(variable).collect(),
         folders: assigned.folders,
+        isolation: assigned.isolation,
         secret_sha256: assigned.secret_sha256,
         stop_grace: Duration::from_millis(assigned.stop_grace),
         entered: Some(entered),

@@ -18,6 +18,7 @@ use super::{
     Executions, check, detached, entered, grant, job_lost, limits, refusal, root, terminal_size_from_proto, visits,
 };
 use crate::host::LeasePaths;
+use crate::processes::spawn_blocking_in_span;
 use crate::supervisor::commands::DetachedJob;
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome, TimeLimit, executions};
 use crate::transfer::Task;
@@ -138,7 +139,13 @@ impl Executions {
             Some(Direction::Project(project)) => project,
             _ => ReceivedProject::default(),
         };
+        let worker = lease.roots().clone();
+        let needs_network = assigned.isolation.enforced && !assigned.isolation.has_fresh_roots;
+        let network = move || if needs_network { worker.network_for_job() } else { Ok(None) };
+        let network = spawn_blocking_in_span(network).await.map_err(io::Error::other).flatten();
         let spec = JobSpec {
+            isolation: assigned.isolation,
+            network: network.map_err(|error| internal_error(&error))?,
             project,
             time_limit: timeout.map(|timeout| TimeLimit { timeout, stop_grace }),
             stop_grace,

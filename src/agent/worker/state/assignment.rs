@@ -58,6 +58,8 @@ pub struct AssignedLease {
     pub cache: String,
     /// The pool's settings for giving each job a throwaway root file system, or `None` if it does not do that.
     pub root: Option<Box<v1::RootSettings>>,
+    /// The isolation that the job must get.
+    pub isolation: v1::JobIsolation,
     /// Whether the job is known to have been lost.
     pub interrupted: bool,
 }
@@ -113,6 +115,7 @@ impl Assignment {
                 folders: lease.folders.clone(),
                 cache: lease.cache.clone(),
                 root: lease.root.clone().map(Box::new),
+                isolation: lease.isolation.clone().unwrap_or_default(),
                 interrupted: lease.interrupted,
             }),
             (Ok(State::Ready | State::Available | State::Maintenance | State::Lost), ..) => AssignmentKind::Idle,

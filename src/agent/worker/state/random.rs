@@ -83,6 +83,7 @@ fn next_assignment(random: &mut Random, token: &mut u64) -> Assignment {
         1 => {
             *token += 1;
             AssignmentKind::Serve(AssignedLease {
+                isolation: Default::default(),
                 epoch: *token,
                 job_id: String::new(),
                 secret_sha256: Vec::new(),

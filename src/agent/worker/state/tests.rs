@@ -31,6 +31,7 @@ fn cleaning_run(run: u64) -> CleaningRun {
 
 fn lease(epoch: u64) -> AssignedLease {
     AssignedLease {
+        isolation: Default::default(),
         epoch,
         job_id: "job".into(),
         secret_sha256: vec![1; 32],

@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
+use remuda_agent::config::AgentConfig;
+use remuda_daemon::settings::Sources;
 use remuda_transport::REPLICA_NAME;
 
-use super::POOL_NAME;
 use super::ports::PortBlock;
 use super::tokens::{JOIN_TOKEN_FILE, OWNER_TOKEN_FILE};
 use super::tools::Tools;
+use super::{POOL_NAME, network};
 use crate::commands::cert::{self, CertFiles};
 use crate::error::Failure;
 
@@ -101,13 +103,52 @@ pub(super) fn configure_replica(
     Ok(ChildSpec { role: "replica", id, endpoints, arguments: daemon_args("server", &file) })
 }
 
+/// Returns the settings that all agents share: what their jobs get, and which of the `ports` they can reach.
+pub(super) fn job_settings(tools: &Tools, ports: impl Iterator<Item = String>) -> Table {
+    let directories = tools.directories.iter().map(|directory| toml_string(&directory.display()));
+    let variables = tools.variables.iter().map(|(name, value)| (name.clone(), toml_string(value)));
+    let own_ports = ports.filter_map(|address| address.rsplit_once(':')?.1.parse::<u16>().ok());
+    let host_ports = own_ports.chain(network::loopback_ports(&tools.variables)).map(|port| Value::Integer(port.into()));
+    Table::from_iter([
+        ("tools".to_owned(), Value::Array(directories.collect())),
+        ("env".to_owned(), Value::Table(variables.collect())),
+        ("host_ports".to_owned(), Value::Array(host_ports.collect())),
+    ])
+}
+
+/// Adds the settings with which `workers` agents accept what this machine lacks for isolating jobs, and returns a line
+/// about each. An agent reports any other problem itself when it starts.
+pub(super) fn accept_shortfalls(directory: &Path, workers: u16, settings: &mut Table) -> Result<Vec<String>, Failure> {
+    let mut lines = Vec::new();
+    loop {
+        let mut trial = settings.clone();
+        let count = i64::from(workers);
+        let state_dir = directory.join("agent-1").display().to_string();
+        trial.extend(toml::toml! { endpoints = ["127.0.0.1:1"] state_dir = state_dir workers = [{ pool = POOL_NAME, count = count }] });
+        let file = write_config_file(directory, "trial.toml", &trial)?;
+        let config = AgentConfig::load(&Sources::of_process(Some(&file), Vec::new()));
+        let _ = std::fs::remove_file(file);
+
+        let Some(shortfall) = config.ok().and_then(|config| remuda_agent::check(&config).ok()?) else {
+            return Ok(lines);
+        };
+        let accepted: Table = shortfall.setting.parse().expect("the setting is a line of TOML");
+        // A variable overrides the setting.
+        if accepted.keys().all(|key| settings.contains_key(key)) {
+            return Ok(lines);
+        }
+        settings.extend(accepted);
+        lines.push(format!("On this machine, {}.", shortfall.problem));
+    }
+}
+
 /// Writes the configuration file for an agent with one worker, and returns how to start it.
 pub(super) fn configure_agent(
     directory: &Path,
     ports: &PortBlock,
     id: u16,
     replicas: &[String],
-    tools: &Tools,
+    job_settings: &Table,
     secure: Option<&Certificates>,
 ) -> Result<ChildSpec, Failure> {
     let endpoints = BTreeMap::from([("execution", ports.execution_address(id))]);
@@ -115,17 +156,12 @@ pub(super) fn configure_agent(
     served.insert("pool".to_owned(), toml_string(&POOL_NAME));
     served.insert("name".to_owned(), toml_string(&worker_id(id)));
 
-    let mut table = Table::new();
+    let mut table = job_settings.clone();
     let urls = replicas.iter().map(|endpoint| toml_string(&format!("http://{endpoint}")));
     table.insert("endpoints".to_owned(), Value::Array(urls.collect()));
     table.insert("state_dir".to_owned(), toml_string(&directory.join(format!("agent-{id}")).display()));
     table.insert("listen".to_owned(), toml_string(&ports.execution_address(id)));
     table.insert("workers".to_owned(), Value::Array(vec![Value::Table(served)]));
-
-    let directories = tools.directories.iter().map(|directory| toml_string(&directory.display()));
-    table.insert("tools".to_owned(), Value::Array(directories.collect()));
-    let variables = tools.variables.iter().map(|(name, value)| (name.clone(), toml_string(value)));
-    table.insert("env".to_owned(), Value::Table(variables.collect()));
 
     if let Some(Certificates { ca, .. }) = secure {
         table.insert("ca".to_owned(), toml_string(&ca.display()));
@@ -159,8 +195,6 @@ fn write_config_file(directory: &Path, name: &str, table: &Table) -> Result<Path
 
 #[cfg(test)]
 mod tests {
-    use remuda_daemon::settings::Sources;
-
     use super::*;
 
     fn sources(file: PathBuf) -> Sources {
@@ -183,11 +217,21 @@ mod tests {
         assert!(remuda_server::transport::Transport::open(&config).is_ok_and(|transport| transport.dialer.is_some()));
         assert!(config.console.write);
 
-        configure_agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], &Tools::default(), secure)
-            .unwrap();
+        let proxies = [
+            ("https_proxy", "localhost:3128"),
+            ("GOPROXY", "http://[::1]/go,https://proxy.example:9"),
+            ("NO_PROXY", "localhost"),
+        ];
+        let tools = Tools {
+            variables: proxies.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+            ..Tools::default()
+        };
+        let settings = job_settings(&tools, ports.addresses(1, 1));
+        configure_agent(directory.path(), &ports, 1, &["127.0.0.1:7400".to_owned()], &settings, secure).unwrap();
         let file = directory.path().join("config/agent-1.toml");
         let config = remuda_agent::config::AgentConfig::load(&sources(file)).expect("the settings are valid");
         assert_eq!((config.workers[0].pool.as_str(), config.workers[0].name.as_str()), ("default", "w-1"));
+        assert_eq!(config.host_ports, [7400, 7401, 7402, 7501, 80, 3128]);
         assert_eq!((config.listen.port(), config.ca.as_ref()), (7501, Some(&certificates.ca)));
         assert_eq!(
             super::create_certificates(directory.path()).unwrap().ca,

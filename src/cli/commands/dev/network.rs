@@ -110,8 +110,21 @@ fn expose_certificates(search: &ToolSearch<'_>, name: &str, path: &str, tools: &
 
 /// Returns the names of the variables that point to a server on this machine's loopback interface.
 pub(super) fn loopback_variables(variables: &BTreeMap<String, String>) -> Vec<&str> {
-    let is_loopback = |value: &str| ["localhost", "127.0.0.", "[::1]"].iter().any(|host| value.contains(host));
     let is_server = |name: &str| !name.eq_ignore_ascii_case("NO_PROXY") && !name.ends_with("TRUSTED_HOST");
     let found = variables.iter().filter(|(name, value)| is_server(name) && is_loopback(value));
     found.map(|(name, _)| name.as_str()).collect()
+}
+
+/// Returns the ports of the proxies and mirrors on this machine's loopback interface that `variables` name.
+pub(super) fn loopback_ports(variables: &BTreeMap<String, String>) -> impl Iterator<Item = u16> {
+    let addresses = loopback_variables(variables).into_iter().flat_map(|name| variables[name].split([',', '|', ' ']));
+    let url = |text: &str| {
+        reqwest::Url::parse(&if text.contains("://") { text.to_owned() } else { format!("http://{text}") })
+    };
+    let urls = addresses.filter_map(move |text| url(text).ok()).filter(|url| url.host_str().is_some_and(is_loopback));
+    urls.filter_map(|url| url.port_or_known_default())
+}
+
+fn is_loopback(address: &str) -> bool {
+    ["localhost", "127.0.0.", "[::1]"].iter().any(|host| address.contains(host))
 }

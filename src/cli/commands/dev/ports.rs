@@ -79,11 +79,8 @@ impl PortBlock {
     /// Fails if another program occupies a port that the replicas or agents need. They could not start, and that
     /// program would be mistaken for them.
     pub(super) async fn ensure_free(&self, replicas: u16, agents: u16) -> Result<(), Failure> {
-        let replica_addresses = |id| [self.client_address(id), self.peer_address(id), self.admin_address(id)];
-        let needed =
-            (1..=replicas).flat_map(replica_addresses).chain((1..=agents).map(|id| self.execution_address(id)));
         let deadline = Instant::now() + limits::ORPHAN_EXIT_TIMEOUT;
-        for address in needed {
+        for address in self.addresses(replicas, agents) {
             while let Err(error) = TcpListener::bind(&address) {
                 let port = address.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default();
                 let holder = PortOwner::find_for_port(port).filter(|_| error.kind() == ErrorKind::AddrInUse);
@@ -94,6 +91,12 @@ impl PortBlock {
             }
         }
         Ok(())
+    }
+
+    /// Returns every address on which a cluster of this size listens.
+    pub(super) fn addresses(&self, replicas: u16, agents: u16) -> impl Iterator<Item = String> {
+        let replica_addresses = |id| [self.client_address(id), self.peer_address(id), self.admin_address(id)];
+        (1..=replicas).flat_map(replica_addresses).chain((1..=agents).map(|id| self.execution_address(id)))
     }
 
     fn port_in_use_error(&self, port: u16, error: &std::io::Error, holder: Option<PortOwner>) -> Failure {

@@ -91,6 +91,7 @@ fn describe_value_type(form: &Form) -> String {
         }
         Form::List { .. } => "list of strings, separated by spaces in a variable".to_owned(),
         Form::Table => "table of strings".to_owned(),
+        Form::Ports => "list of ports, separated by commas in a variable".to_owned(),
         Form::Tables => "list of tables".to_owned(),
     }
 }

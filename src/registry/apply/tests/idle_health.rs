@@ -1,7 +1,7 @@
 //! Tests the runs that only repeat the health check of a worker that its agent has found unhealthy while it was idle.
 
 use super::*;
-use crate::model::plan::FOLDERS_CHECK;
+use crate::model::plan::{FOLDERS_CHECK, ISOLATION_CHECK};
 use crate::refusal::RefusalCode;
 
 fn suspect(group: &mut Group, name: &str) {
@@ -104,4 +104,24 @@ fn a_check_does_not_replace_a_cleaning_that_became_due_meanwhile() {
         group.report("w0");
         assert_eq!(group.kind("w0"), StateKind::Available);
     }
+}
+
+#[test]
+fn a_worker_that_cannot_isolate_jobs_returns_by_itself_however_long_its_host_lacks_that() {
+    let mut group = Group::with_pool(PoolSpec::default(), 3);
+    group.ok(Command::RecheckWorker { worker: worker("w0"), token: group.row("w0").token });
+    for _ in 0..10 {
+        let mut receipt = group.receipt("w0");
+        let (name, evidence) = (ISOLATION_CHECK.into(), Evidence::default());
+        receipt.checks.push(CheckReceipt { name, outcome: CheckOutcome::Failed, took: Millis(1), evidence });
+        group.report_with("w0", receipt).unwrap();
+        assert_eq!(group.kind("w0"), StateKind::Maintenance);
+
+        // Another worker passes, so this is no outage of the pool.
+        suspect(&mut group, "w1");
+        report_check(&mut group, "w1", true);
+        group.wait(Millis::mins(1));
+    }
+    group.report("w0");
+    assert_eq!(group.kind("w0"), StateKind::Available);
 }

@@ -13,7 +13,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{PoolId, WorkerId};
-use crate::limits::OUTAGE_RETRY_INTERVAL;
+use crate::limits::{ISOLATION_LEVEL, OUTAGE_RETRY_INTERVAL};
+use crate::model::plan::ISOLATION_CHECK;
 use crate::model::worker::{MaintenanceReason, ReasonClass, Worker, WorkerState};
 use crate::store::state::State;
 use crate::time::LogTime;
@@ -124,8 +125,8 @@ impl State {
 
     /// Returns `true` if a failure for this cause is the host's and passes by itself, such as a disk that a neighbor
     /// has filled. It does not count toward the worker's retry limit, probation or flapping. The same holds for a
-    /// failed comparison of guarded paths if the worker has had no job since it was clean, and for a probe that
-    /// fails while the worker is idle.
+    /// host that cannot isolate jobs, and for a probe that fails while the worker is idle. Below [`ISOLATION_LEVEL`], it
+    /// also holds for a failed comparison of guarded paths if the worker has had no job since it was clean.
     ///
     /// Out-of-memory kills are not among these, because their count stays until an operator resumes the worker.
     pub(crate) fn is_host_at_fault(&self, id: &WorkerId, cause: &MaintenanceReason) -> bool {
@@ -133,7 +134,10 @@ impl State {
         let is_the_hosts = match cause {
             MaintenanceReason::OomKills => false,
             _ if worker.only_checks() => true,
-            MaintenanceReason::CleaningFailed { step } => {
+            MaintenanceReason::ProbeFailed { name } if self.feature_level() >= ISOLATION_LEVEL => {
+                **name == *ISOLATION_CHECK
+            }
+            MaintenanceReason::CleaningFailed { step } if self.feature_level() < ISOLATION_LEVEL => {
                 pool.spec.plan.guards_paths_in(step) && worker.uncleaned_job().is_none()
             }
             _ => cause.class() == ReasonClass::Host,

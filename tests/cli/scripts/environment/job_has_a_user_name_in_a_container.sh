@@ -14,7 +14,7 @@ job() { remuda run --wait 30s --wait-clean -- sh -c "$1"; }
 ## the user has a name and the job's home directory, and keeps its ID when the agent restarts
 mount -t tmpfs -o mode=755 private /mnt
 for file in passwd group; do cp /etc/$file /mnt; mount --bind /mnt/$file /etc/$file; done
-WORKERS=0 dev --root off; configure "cleaning.baseline.guarded=['/etc/passwd']"
+WORKERS=0 dev --root off
 printf '%s\n' "endpoints = ['$REMUDA_ENDPOINTS']" 'state_dir = "/mnt/state"' 'cgroup = "off"' \
   "uids_from = $((1900000000 + (FIRST_PORT / 200 << 16)))" "$(worker default w-1)" > /mnt/agent.toml
 check='[ "$(id -un) $(id -gn)" = "$USER $USER" ] && [ "$(getent passwd $USER | cut -d : -f 6)" -ef ~ ] && id -u'
@@ -22,12 +22,3 @@ container_agent; first=$(job "$check"); kill $AGENT; wait $AGENT; container_agen
 [ "$(job "$check")" = "${first:?}" ] && grep -c :$first: /etc/passwd /etc/group
 #> /etc/passwd:1
 #> /etc/group:1
-
-## the user of another worker is not a change to a guarded /etc
-mount -t tmpfs -o mode=755 private /mnt; mkdir /mnt/upper /mnt/work
-mount -t overlay -o lowerdir=/etc,upperdir=/mnt/upper,workdir=/mnt/work private /etc
-rm -r ~/dev; WORKERS=0 dev --root off; configure "cleaning.baseline.guarded=['/etc']" cleaning.attempts=1
-printf '%s\n' "endpoints = ['$REMUDA_ENDPOINTS']" 'state_dir = "/mnt/state"' 'cgroup = "off"' \
-  "uids_from = $((1900000000 + (FIRST_PORT / 200 << 16)))" "$(worker default w-1)" > /mnt/agent.toml
-container_agent; echo 'remuda-70000:x:70000:70000::/:/bin/sh' >> /etc/passwd; job true
-#> [exit 0]

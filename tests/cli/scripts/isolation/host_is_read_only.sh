@@ -1,0 +1,67 @@
+# Tests that a job writes only to its own directories and to those that it shares on purpose.
+#: requires is_root && type setpriv socat pasta jq && unshare -mn true
+#: use basics
+#: use isolation
+#: unshare
+
+# writes PATH...: says for each path whether a job can create it.
+writes() { job "for path in $*; do touch \$path 2> /dev/null && echo yes || echo no; done | xargs"; }
+
+# check KIND: tries a world-writable directory, a shared one, the locks, the pool's directory and the job's own.
+check() {
+  isolated_host; mkdir -m 1777 /mnt/cache /mnt/folders; configure 'cleaning.folders=["/mnt/folders/{worker}"]'
+  agent "$1" 'shared_paths = ["/mnt/cache"]'
+  writes /mnt/scratch/x /mnt/cache/x /run/lock/x /mnt/folders/w-1/x '~/x' /tmp/of-a-job-$FIRST_PORT /dev/null
+  ls /mnt/scratch /mnt/cache | xargs
+}
+
+## a root agent
+check root
+#> no yes yes yes yes yes {}
+#> /mnt/cache: x /mnt/scratch:
+
+## an ordinary user's agent
+check user
+#> no yes yes yes yes yes {}
+#> /mnt/cache: x /mnt/scratch:
+
+## root in a container, where Landlock stands in for the mounts
+mount -t tmpfs -o mode=755 private /srv
+for file in passwd group; do cp /etc/$file /srv; mount --bind /srv/$file /etc/$file; done
+check container
+#> no yes yes yes yes yes {}
+#> /mnt/cache: x /mnt/scratch:
+
+## a job of an ordinary user's agent has its own home and runtime directory
+isolated_host; touch /run/user/65534/agent-socket; agent user
+job '[ "$(getent passwd $(id -u) | cut -d : -f 6)" = "$HOME" ] && id -un; touch /run/user/65534/mine; ls /run/user/65534'
+#> nobody
+#> mine
+job 'ls /run/user/65534'; ls /run/user/65534
+#> agent-socket
+
+## sockets, devices and terminals keep working, even in a hidden directory if they are shared
+isolated_host
+for socket in /run/open.sock /run/user/65534/shared.sock; do
+  socat UNIX-LISTEN:$socket,fork,mode=666 'SYSTEM:echo hello' & SERVERS+=($!); when "[ -S $socket ]"
+done
+agent root 'shared_paths = ["/run/user/65534/shared.sock"]'
+job 'socat -u UNIX:/run/open.sock -; socat -u UNIX:/run/user/65534/shared.sock -; echo > /dev/null &&
+  script -qec "chmod 600 \$(tty)" /dev/null && echo terminal'
+#> hello
+#> hello
+#> terminal
+
+## the operator can leave the host writable
+isolated_host; agent root 'shared_paths = ["/"]'; writes /mnt/scratch/x
+#> yes
+
+## a shared path must exist
+isolated_host; settings 'shared_paths = ["/mnt/typo"]'; remuda agent --config /mnt/agent.toml --check
+#> {}shared_paths: /mnt/typo: No such file or directory{}
+#> hint: {}
+#> [exit 2]
+
+## the agent closes a directory that somebody else has created
+isolated_host; mkdir -m 755 /mnt/state /mnt/state/workers; agent root; when_workers available 1; stat -c %a /mnt/state
+#> 700
