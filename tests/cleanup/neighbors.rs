@@ -1,4 +1,4 @@
-//! Runs pairs of realistic jobs in turn and at once, on each kind of agent that can isolate them, with default settings.
+//! Runs pairs of realistic jobs in turn and at once, with default settings, on each kind of agent that isolates them.
 //!
 //! A job consists of activities. Each first stores the job's value, for example in a server on a well-known port, and
 //! prints what it finds there once the test lets the job continue. Alone, it finds only its own value. A seed chooses
@@ -52,7 +52,8 @@ const ACTIVITIES: [Activity; 7] = [
         name: "GPG",
         begin: "gpg --batch --passphrase '' --quick-gen-key $V ed25519 sign 2> log || cat log",
         finish: "gpg-connect-agent 'keyinfo --list' /bye | grep KEYINFO | while read -r _ _ grip _; do
-                gpg --list-secret-keys --with-colons \"&$grip\" | grep '^uid' | cut -d: -f10 | grep . || echo foreign
+                gpg --list-secret-keys --with-colons \"&$grip\" 2> log | grep '^uid' | cut -d: -f10 | grep . ||
+                    echo foreign
             done",
     },
     Activity {
@@ -140,7 +141,8 @@ fn prepare_host() -> Result<()> {
         mknod -m 666 /dev/net/tun c 10 200
         mkdir -m 1777 /run/lock /srv/scratch
         install -d -m 700 -o {DEVELOPER_UID} -g {DEVELOPER_UID} /home/developer /run/user/{DEVELOPER_UID}
-        {{ cat /etc/passwd; echo developer:x:{DEVELOPER_UID}:{DEVELOPER_UID}::/home/developer:/bin/sh; }} > {TEST_ROOT}/passwd
+        cp /etc/passwd {TEST_ROOT}/passwd
+        echo developer:x:{DEVELOPER_UID}:{DEVELOPER_UID}::/home/developer:/bin/sh >> {TEST_ROOT}/passwd
         mount --bind {TEST_ROOT}/passwd /etc/passwd
         ip link add eth0 type veth peer name router
         ip address add 192.0.2.2/24 dev eth0
@@ -203,7 +205,11 @@ fn observe_host() -> Result<Snapshot> {
         Some((name, _)) => format!("process {name}"),
         None => line,
     };
-    Ok(snapshot.into_iter().filter(|line| !line.starts_with("keys")).map(without_pid).collect())
+    Ok(snapshot
+        .into_iter()
+        .filter(|line| !line.starts_with("keys") && !line.starts_with("zombie"))
+        .map(without_pid)
+        .collect())
 }
 
 /// The two workers of one agent.

@@ -28,12 +28,13 @@ start run --wait 30s -- sh -c 'trap "setsid -f sh -c \"sleep 3; echo saved\"; ex
   sh -c "echo up; exec sleep 99"'
 kill -INT $CLIENT; finish
 #> up saved
-quiet remuda acquire --wait 30s --job held; start exec held -- sh -c "$background"; kill -INT $CLIENT; finish; quiet remuda return held
+quiet remuda acquire --wait 30s --job held; start exec held -- sh -c "$background"; kill -INT $CLIENT; finish; quiet remuda stop held
 #> up saved
 
 ## Ctrl-C at a terminal kills a wrapper, whose program finishes
 program='trap "" HUP; trap "sleep 3; echo; echo saved; exit" INT; sh -c "echo up; exec sleep 99"'
-rm ~/out; { when 'grep up ~/out'; printf '\003'; } | remuda run --wait 30s -t -- sh -c 'sh -c "$0"; :' "$program" > ~/out 2> ~/errors
+rm ~/out; { when 'grep up ~/out'; printf '\003'; } |
+  remuda run --wait 30s -t -- perl -e 'fork ? wait : exec @ARGV' sh -c "$program" > ~/out 2> ~/errors
 grep -c saved ~/out
 #> 1
 
@@ -50,7 +51,7 @@ quiet remuda stop renewed; wait $CLIENT; echo $?; xargs < ~/out; grep '^error' ~
 ## a server neither delays an interrupted command nor ends with it
 configure lease.stop_grace=5m; quiet remuda acquire --wait 30s --job serving
 start exec serving -- sh -c 'sleep 99 > /dev/null 2>&1 & echo $! > server; sleep 1; echo up; wait'; kill -INT $CLIENT; finish
-remuda exec serving -- sh -c 'kill "$(cat server)" && echo alive'; quiet remuda return serving
+remuda exec serving -- sh -c 'kill "$(cat server)" && echo alive'; quiet remuda stop serving
 #> up
 #> alive
 
