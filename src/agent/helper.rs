@@ -84,9 +84,7 @@ fn run_helper_task(arguments: &[OsString], env: Env<'_>) -> ExitCode {
         Some(Ok(HelperTask::HoldNamespaces { owner, processes, network })) => {
             root::hold_namespaces(owner, processes, network)
         }
-        Some(Ok(HelperTask::KeepNetwork { config, owner, host_ports })) => {
-            sandbox::private_network::keeper_main(&config, owner, host_ports)
-        }
+        Some(Ok(HelperTask::KeepNetwork(spec))) => sandbox::private_network::keeper_main(&spec),
         Some(Ok(HelperTask::FirstOfRoot {})) => root::root_init_main(),
         Some(Ok(HelperTask::UnpackLayer { directory })) => unpack::unpacker_main(&directory),
         Some(Ok(HelperTask::ExtractLayer { user_namespace })) => unpack::extractor_main(&user_namespace),

@@ -14,7 +14,6 @@ mod daemons;
 mod disk;
 mod file_list;
 mod guarded;
-pub(crate) mod installed;
 pub(crate) mod ipc_objects;
 pub(crate) mod listeners;
 pub(crate) mod operator_changes;

@@ -19,7 +19,7 @@ use crate::host::job_access::HostWriteAccess;
 use crate::host::last_job::{self, JobStart};
 use crate::os::mounts::Stacks;
 use crate::processes::{ProcessSearchScope, StepControl, StepError, StepTally, Target, spawn_blocking_in_span};
-use crate::residue::{SnapshotScope, baseline, installed};
+use crate::residue::{SnapshotScope, baseline};
 use crate::rootfs::{RootCheck, RootReport};
 use crate::supervisor::commands;
 use crate::{directories, failpoint, processes};
@@ -351,7 +351,6 @@ impl BlockingStep {
             }
             Kind::Baseline => {
                 failpoint::hit("agent.clean.before_baseline");
-                installed::report_changes(roots, &mut tally.evidence)?;
                 self.count_baseline_differences(tally)?;
             }
             Kind::Reset => {

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use crate::config::{AgentConfig, CgroupMode};
 use crate::host::capability::{Capabilities, Switches};
 use crate::host::isolation::{NOBODY, Shortfall};
-use crate::sandbox::private_network::PrivateNetwork;
+use crate::sandbox::private_network::NetworkSpec;
 use crate::sandbox::{self, HIDDEN, JobDefaults, Launcher, trial};
 
 /// Checks that an agent could start with `config`, and returns what would keep its workers out of service. Leaves no
@@ -22,13 +22,17 @@ pub fn check(config: &AgentConfig) -> anyhow::Result<Option<Shortfall>> {
         return Ok(None);
     }
 
+    if let Some(path) = switches.job_defaults().missing_shared_path() {
+        anyhow::bail!("shared_paths: {} does not exist", path.display());
+    }
+
     let scratch = tempfile::tempdir_in("/tmp").context("cannot test the isolation of jobs")?;
     sandbox::make_traversable(scratch.path())?;
     let directory = scratch.path().canonicalize()?;
     let contain = |own_uid: bool, namespaces| {
         trial::try_containment(&launcher, &directory, own_uid.then_some(NOBODY), namespaces)
     };
-    let try_network = |ports: &[u16]| PrivateNetwork::start(&launcher, NOBODY, ports)?.process.wait().map(drop);
+    let try_network = |ports: &[u16]| NetworkSpec::new(NOBODY, ports).start(&launcher)?.process.wait().map(drop);
     Ok(Shortfall::find(&switches, &Capabilities::detect(&switches, &contain), try_network))
 }
 

@@ -17,8 +17,7 @@ use super::capability::{Capabilities, Switches};
 use super::{WorkerPaths, user_ids};
 use crate::os::process::{self, Id};
 use crate::os::syscalls;
-use crate::sandbox::private_network::PrivateNetwork;
-use crate::sandbox::root::NetworkConfig;
+use crate::sandbox::private_network::{NetworkSpec, PrivateNetwork};
 
 /// The user `nobody`, who stands in for the agent's own range of user IDs where it has none.
 pub(crate) const NOBODY: u32 = 65_534;
@@ -103,6 +102,9 @@ impl WorkerPaths {
         if let Some(path) = wanted.guarded.iter().find(|path| !Path::new(path).exists()) {
             return Some(format!("create this path, or correct cleaning.baseline.guarded: {path}"));
         }
+        if let Some(path) = self.host.job_defaults().missing_shared_path() {
+            return Some(format!("create this path, or correct the agent's shared_paths: {}", path.display()));
+        }
 
         let is_enough = || self.host.networks.by_worker.lock().len() >= MAX_PREPARED_NETWORKS;
         let prepare = |ports: &[u16]| if is_enough() { Ok(()) } else { self.current_network(ports).map(drop) };
@@ -122,14 +124,13 @@ impl WorkerPaths {
     /// Returns the keeper of the worker's network. Starts one if there is none, or if the host's network has changed.
     fn current_network(&self, host_ports: &[u16]) -> io::Result<Id> {
         let Networks { by_worker, has_worked } = &self.host.networks;
-        let config = NetworkConfig::private();
-        let is_usable = |network: &&PrivateNetwork| network.config == config && process::is_alive(network.keeper);
+        let spec = NetworkSpec::new(self.host.users().map_or(NOBODY, user_ids::UserIds::unassigned_uid), host_ports);
+        let is_usable = |network: &&PrivateNetwork| network.spec == spec && process::is_alive(network.keeper);
         if let Some(network) = by_worker.lock().get(&self.worker).filter(is_usable) {
             return Ok(network.keeper);
         }
 
-        let owner = self.host.users().map_or(NOBODY, user_ids::UserIds::unassigned_uid);
-        let started = PrivateNetwork::start(&self.host.launcher, owner, host_ports)?;
+        let started = spec.start(&self.host.launcher)?;
         has_worked.store(true, Ordering::Relaxed);
         // A job may already have been given a network that another thread started meanwhile.
         let mut by_worker = by_worker.lock();

@@ -3,7 +3,7 @@
 //! The `system` parameter is the system's root directory. This module never takes the package manager's lock, since
 //! that would make an operator's `apt-get` fail.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt as _;
@@ -32,20 +32,6 @@ pub(crate) fn is_package_manager_running(system_root: &Path) -> bool {
     let is_held =
         |lock: File| matches!(rustix::process::fcntl_getlk(lock, &Flock::from(FlockType::ReadLock)), Ok(Some(_)));
     LOCK_FILES.iter().any(|lock| File::open(system_root.join(lock)).is_ok_and(is_held))
-}
-
-/// Returns every installed package as `name version`.
-pub(crate) fn installed_packages(system_root: &Path) -> BTreeSet<String> {
-    let Ok(status) = fs::read(system_root.join(DPKG_STATUS_FILE)) else {
-        let listed = run_rpm(system_root, &["-qa", "--qf", "%{NAME} %{VERSION}-%{RELEASE}\n"]);
-        return String::from_utf8_lossy(&listed).lines().map(str::to_owned).collect();
-    };
-    let package = |lines: &str| {
-        let field = |name: &str| lines.lines().find_map(|line| line.strip_prefix(name));
-        field("Status: ").filter(|status| !status.ends_with("config-files") && !status.ends_with("not-installed"))?;
-        Some(format!("{} {}", field("Package: ")?, field("Version: ")?))
-    };
-    String::from_utf8_lossy(&status).split("\n\n").filter_map(package).collect()
 }
 
 /// The set of files and directories that belong to installed packages.

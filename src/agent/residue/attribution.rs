@@ -8,14 +8,14 @@
 //! * Temporary files may come from any program of the agent's user, and harmless commands such as `java -version` leave
 //!   them. They are only reported.
 //! * Containers and units may come from logged-in users, or from services that started on their own during the job.
-//! * Services, unit files and cron scripts may come from the host's automatic package updates.
+//! * Services and cron scripts may come from the host's automatic package updates.
 //!
 //! ```text
 //!   in use by a live process                                 ignored
 //!   another worker's lease is open                           unattributed
 //!   a temporary file                                         unattributed
 //!   a container or unit that others may have started         unattributed
-//!   a service, unit file or timer, and the host was updated  unattributed
+//!   a service or timer, and the host was updated             unattributed
 //!   anything else                                            residue
 //! ```
 //!
@@ -87,9 +87,7 @@ fn attribute_with_activity(
                 [activity.units_that_may_have_started(&difference.thing), activity.automatic_updates()].concat()
             }
             snapshot::SYSTEMD_UNITS_CATEGORY => activity.units_that_may_have_started(&difference.thing),
-            snapshot::SYSTEMD_UNIT_FILES_CATEGORY
-            | snapshot::CRONTABS_CATEGORY
-            | snapshot::OTHER_SCHEDULES_CATEGORY => activity.automatic_updates(),
+            snapshot::CRONTABS_CATEGORY | snapshot::OTHER_SCHEDULES_CATEGORY => activity.automatic_updates(),
             _ => Vec::new(),
         };
 
@@ -239,10 +237,9 @@ mod tests {
                 HostActivity::during_update_for_test(service, container),
             )
         };
-        for (subject, thing) in [
-            (snapshot::SYSTEMD_UNIT_FILES_CATEGORY, "/etc/systemd/system/new.service 0"),
-            (snapshot::SYSTEMD_UNITS_CATEGORY, service),
-        ] {
+        for (subject, thing) in
+            [(snapshot::OTHER_SCHEDULES_CATEGORY, "/etc/cron.daily/new 0"), (snapshot::SYSTEMD_UNITS_CATEGORY, service)]
+        {
             let found = attribute_one(subject, thing);
             assert!(found.residue.is_empty() && found.unattributed.len() == 1, "{found:?}");
         }
@@ -257,7 +254,7 @@ mod tests {
         let found = attribute_one(&bench.roots, left(), HostActivity::for_test());
         assert!(found.residue.is_empty() && found.unattributed == [left()], "{found:?}");
         // Only a job has a reason to leave these behind.
-        for subject in [snapshot::SHARED_MEMORY_CATEGORY, snapshot::SYSTEMD_UNIT_FILES_CATEGORY] {
+        for subject in [snapshot::SHARED_MEMORY_CATEGORY, snapshot::CRONTABS_CATEGORY] {
             let found = attribute_one(&bench.roots, difference(subject, "/x of 0"), HostActivity::for_test());
             assert_eq!(found.residue.len(), 1, "{subject}");
         }

@@ -241,7 +241,6 @@ pub(crate) fn update_baseline_before_job(worker_paths: &WorkerPaths, directories
         )?;
         now.around.get_or_insert_default().update_items(around);
         activity::record_cpu_times(worker_paths)?;
-        super::installed::record_packages_and_users(worker_paths)?;
     }
     if before.as_ref() == Some(&now) {
         return Ok(());

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::activity::HostActivity;
 use super::disk::{DiskGrowthLimits, DiskUsage};
-use super::{daemons, guarded, ipc_objects, listeners, shared_directories, timers, unit_files};
+use super::{daemons, guarded, ipc_objects, listeners, shared_directories, timers};
 use crate::directories;
 use crate::directories::aside;
 use crate::host::WorkerPaths;
@@ -42,8 +42,6 @@ pub(super) const SHARED_MEMORY_CATEGORY: &str = "memory";
 pub(super) const TEMP_FILES_CATEGORY: &str = "temporary";
 pub(super) const CRONTABS_CATEGORY: &str = "timers";
 pub(super) const OTHER_SCHEDULES_CATEGORY: &str = "schedules";
-/// The category under which a host snapshot lists files and links that start something at boot.
-pub(super) const SYSTEMD_UNIT_FILES_CATEGORY: &str = "unit-files";
 const PROCESSES_CATEGORY: &str = "processes";
 pub(super) const ACTIVE_USERS_CATEGORY: &str = "users";
 /// The category under which a host snapshot lists containers and systemd units that a user started.
@@ -217,7 +215,6 @@ impl HostSnapshot {
             let listed = [
                 (CRONTABS_CATEGORY, timers::list_crontabs_and_at_jobs()?),
                 (OTHER_SCHEDULES_CATEGORY, timers::list_other_schedules()?),
-                (SYSTEMD_UNIT_FILES_CATEGORY, unit_files::list_unit_files()?),
             ];
             for (category, files) in listed {
                 snapshot.add(
@@ -335,10 +332,8 @@ impl HostSnapshot {
             let more = items.iter().filter(|(thing, count)| **count > known.get(*thing).copied().unwrap_or(0));
             found.extend(more.map(|(thing, _)| SnapshotDifference::new(category, thing)));
 
-            // Report removals too: an operator's deleted timer will not run, and a service without its link will not
-            // start.
-            let reports_removals =
-                [CRONTABS_CATEGORY, OTHER_SCHEDULES_CATEGORY, SYSTEMD_UNIT_FILES_CATEGORY].contains(&category.as_str());
+            // Report removals too: an operator's deleted timer will not run.
+            let reports_removals = [CRONTABS_CATEGORY, OTHER_SCHEDULES_CATEGORY].contains(&category.as_str());
             let is_gone = |thing: &&String| !items.contains_key(*thing) && !timers::may_have_fired(thing);
             let gone = known.keys().filter(|thing| reports_removals && is_gone(thing));
             found.extend(gone.map(|thing| SnapshotDifference::new(category, format!("{thing}{REMOVED_ITEM_SUFFIX}"))));

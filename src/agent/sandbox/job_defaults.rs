@@ -85,9 +85,10 @@ impl JobDefaults {
         });
 
         let tools = config.tools.iter().map(|tool| check_mounted_path("tools", tool, "/.", &config.state_dir));
-        let shared_paths = config.shared_paths.iter().map(|path| match path.as_str() {
-            "/" => Ok(path.into()),
-            path => check_mounted_path("shared_paths", path, "", &config.state_dir),
+        // A missing path keeps the workers out of service until it appears, as a daemon's socket does after a boot.
+        let shared_paths = config.shared_paths.iter().map(|path| match path == "/" || !Path::new(path).exists() {
+            true => Ok(path.into()),
+            false => check_mounted_path("shared_paths", path, "", &config.state_dir),
         });
 
         Ok(Self {
@@ -148,6 +149,11 @@ impl JobDefaults {
     /// out, so that uninstalling one tool does not fail all jobs.
     pub(crate) fn tools(&self) -> Vec<PathBuf> {
         self.tools.iter().filter(|directory| directory.is_dir()).cloned().collect()
+    }
+
+    /// Returns the first of the shared paths that does not exist.
+    pub(crate) fn missing_shared_path(&self) -> Option<&PathBuf> {
+        self.shared_paths.iter().find(|path| !path.exists() && !self.is_lease_only)
     }
 
     /// Returns the sorted supplementary groups for a worker's jobs.

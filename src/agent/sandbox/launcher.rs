@@ -21,7 +21,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::sandbox::ProcessSpec;
-use crate::sandbox::root::NetworkConfig;
+use crate::sandbox::private_network::NetworkSpec;
 use crate::transfer::Task;
 
 /// The hidden first argument that makes the executable act as one of the agent's helper processes, by telling `main` to
@@ -111,8 +111,8 @@ pub(crate) enum HelperTask {
     /// Create a user namespace, and keep it alive until standard input closes. It belongs to the user `owner`, and
     /// `processes` is its process limit. If `network` is set, also create a network namespace.
     HoldNamespaces { owner: u32, processes: u64, network: bool },
-    /// Keep a private network that belongs to the user `owner`, and from which these ports of the host can be reached.
-    KeepNetwork { config: NetworkConfig, owner: u32, host_ports: Vec<u16> },
+    /// Keep a private network for a worker's jobs.
+    KeepNetwork(NetworkSpec),
     /// Run as the init process of the fresh root file system whose mounts are prepared in the current directory.
     FirstOfRoot {},
     /// Unpack the image layer on standard input, as described in this directory.

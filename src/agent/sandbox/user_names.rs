@@ -8,7 +8,7 @@
 //! * The copies belong to the agent, so no job can change what another program reads from them.
 
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use remuda_daemon::io_errors::if_present;
@@ -36,7 +36,7 @@ fn agent_user_name() -> String {
 
 /// Returns the paths and contents of the user and group databases for a job with this user and home directory. A
 /// database that the host lacks is skipped.
-pub(super) fn user_databases(uid: Option<u32>, home: &Path) -> io::Result<Vec<(&'static str, Vec<u8>)>> {
+pub(super) fn user_databases(uid: Option<u32>, home: &Path) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut copies = Vec::new();
     // The agent's user has a group already.
     for (table, kind) in USER_DATABASES.into_iter().filter(|(_, kind)| uid.is_some() || *kind == "passwd") {
@@ -45,7 +45,7 @@ pub(super) fn user_databases(uid: Option<u32>, home: &Path) -> io::Result<Vec<(&
         let others = text.split_inclusive(|byte| *byte == b'\n').filter(|line| !line.starts_with(name.as_bytes()));
         let mut text: Vec<u8> = others.flatten().copied().collect();
         text.extend(line_to_append(&text, &entry(kind, uid, home)).into_bytes());
-        copies.push((table, text));
+        copies.push((table.into(), text));
     }
     Ok(copies)
 }

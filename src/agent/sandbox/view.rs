@@ -8,7 +8,7 @@
 //!   <lease>/tmp      ──> /tmp                  on disk, since large files are common there
 //!   <lease>/var-tmp  ──> /var/tmp
 //!   tmpfs            ──> /dev/shm, the agent's directory, directories that the job's user may not enter
-//!                        /etc/passwd, group, hosts and resolv.conf: the host's, adapted to the job
+//!                        /etc/passwd, group and hosts: the host's, adapted to the job
 //!                        /run/user and /run/screen, where programs look for their daemons
 //!                        nscd's socket directory, since nscd does not know that user
 //!   <lease>/work, home, run, $TMPDIR, extra directories ──> their own paths
@@ -120,12 +120,15 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, containment: &Contain
 
     // The guards apply to the paths that are cloned from here on, but not to the job's own directories.
     read_only::guard(&view.guarded)?;
+    let mut linked = Vec::new();
     for path in view.tools.iter().chain(&view.shared) {
-        let tree = clone_path(&fs::canonicalize(path).map_err(|error| path_error("open", path, error))?)?;
+        let real = fs::canonicalize(path).map_err(|error| path_error("open", path, error))?;
+        let tree = clone_path(&real)?;
         if !view.shared.contains(path) {
             make_read_only(&tree, path)?;
         }
-        shown.push((path.clone(), tree));
+        linked.extend((real != *path).then(|| (path, real.clone())));
+        shown.push((real, tree));
     }
     shown.sort_by(|(one, _), (two, _)| one.cmp(two));
     let memory = resolve_directory(SHARED_MEMORY_DIRECTORY);
@@ -152,9 +155,12 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, containment: &Contain
     for (point, tree) in &shown {
         // This only creates paths below a hidden directory. Elsewhere they already exist.
         create_mount_point(point, is_directory(tree)).map_err(|error| path_error("way to", point, error))?;
-        // The operator's path may end in a symlink, on which no directory can be mounted.
-        let is_operators = view.tools.contains(point) || view.shared.contains(point);
-        attach_mount(tree, &if is_operators { fs::canonicalize(point)? } else { point.clone() })?;
+        attach_mount(tree, point)?;
+    }
+    // A symlink in the operator's path may have been hidden.
+    for (path, real) in linked.iter().filter(|(path, _)| !path.exists()) {
+        create_mount_point(path, real.is_dir()).map_err(|error| path_error("way to", path, error))?;
+        attach_mount(&clone_path(real)?, path)?;
     }
     mount_kernel_file_systems()
 }
@@ -172,8 +178,14 @@ fn replace_system_files(view: &FilesystemView, containment: &Containment) -> io:
         }
         files.extend(user_names::user_databases(containment.uid, &view.home)?);
     }
-    if containment.network.is_some() {
-        files.extend(network::files_in_host_view(view.is_read_only));
+    // A job that may change the host keeps the real file.
+    if containment.network.is_some() && view.is_read_only {
+        files.extend(network::hosts_in_host_view());
+    }
+    // In a user namespace, root's files seem to belong to `nobody`, and ssh refuses to include those.
+    if !rustix::process::geteuid().is_root() {
+        let included = fs::read_dir("/etc/ssh/ssh_config.d").into_iter().flatten().flatten();
+        files.extend(included.filter_map(|entry| Some((entry.path(), fs::read(entry.path()).ok()?))));
     }
 
     for (number, (path, text)) in files.into_iter().enumerate() {
@@ -182,7 +194,7 @@ fn replace_system_files(view: &FilesystemView, containment: &Containment) -> io:
         written.map_err(|error| path_error("write", &copy, error))?;
         let file = clone_path(&copy)?;
         make_read_only(&file, &copy)?;
-        attach_mount(&file, Path::new(path))?;
+        attach_mount(&file, &path)?;
     }
     Ok(())
 }

@@ -224,6 +224,12 @@ pub(super) fn containment_for_execution(
         if let Some(caller) = caller {
             return Ok(Containment { caller: Some(Box::new(caller.clone())), ..containment });
         }
+        if let Some(view) = containment.view.as_mut().filter(|view| view.short_paths.is_empty()) {
+            // The environment refers to these paths. Records written by commit 23df20b lack them, and their namespaces
+            // cannot be joined.
+            let paths = lease.short_paths();
+            (view.home, view.short_paths) = (paths.home, paths.ends);
+        }
         // The network ends with the agent, unless a command is running in it.
         containment.network =
             containment.network.and_then(|keeper| process::is_alive(keeper).then_some(keeper).or(job.network));

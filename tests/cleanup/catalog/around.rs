@@ -101,20 +101,6 @@ pub(super) const KINDS: &[Kind] = &[
         ..WITH_BASELINE
     },
     Kind {
-        name: "service-that-starts-with-the-host",
-        script: r#"
-            units=/etc/systemd/system
-            [ -d $units ] || lacks systemd
-            echo '[Service]' > $units/dirt.service || refused "write a unit file"
-            mkdir $units/multi-user.target.wants && ln -s ../dirt.service $units/multi-user.target.wants || exit 1
-            dirty"#,
-        observed_as: "system/dirt.service",
-        expected: cleaning_failed("unit-files=2 [/etc/systemd/system/dirt.service", OWNER_UNKNOWN),
-        setups: &[AgentSetup::Strong, AgentSetup::Bare],
-        repair_script: "rm -r /etc/systemd/system/*",
-        ..WITH_BASELINE
-    },
-    Kind {
         name: "guarded-file-changed",
         script: r#"
             printf preciouS > "$OUTSIDE/guarded/file" || refused "change what is guarded"

@@ -21,6 +21,8 @@ page_status() {
 # Starts the shipped agent settings, with the join token in ./join.token if there is one.
 start_shipped_agent() {
   local settings=(--set "state_dir=$PWD/agent" --set "endpoints=$REMUDA_ENDPOINTS")
+  # Jobs try the replicas, which they cannot even reach on the loopback interface unless the ports are listed.
+  settings+=(--set "host_ports=7400,7410,7420")
   [ ! -e join.token ] || settings+=(--set "join_file=$PWD/join.token")
   [ -z "${REMUDA_CACERT:-}" ] || settings+=(--set "ca=$REMUDA_CACERT")
   when 'remuda pool create ci --if-missing'

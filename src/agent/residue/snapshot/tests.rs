@@ -105,15 +105,6 @@ fn expired_timers_are_not_reported_as_gone() {
         lines(&differences(&fired, &snapshot_with(OTHER_SCHEDULES_CATEGORY, &[]))),
         ["/etc/cron.daily/x 1 is gone"]
     );
-    let enabled = snapshot_with(
-        SYSTEMD_UNIT_FILES_CATEGORY,
-        &["/etc/systemd/system/multi-user.target.wants/ssh.service leads to x"],
-    );
-    assert_eq!(
-        differences(&enabled, &snapshot_with(SYSTEMD_UNIT_FILES_CATEGORY, &[])).len(),
-        1,
-        "a removed unit file must count as a difference"
-    );
 }
 
 #[test]

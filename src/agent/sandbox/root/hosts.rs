@@ -25,7 +25,6 @@ pub(super) fn hosts_file(of_host: &str, root_name: &str, host: Option<(&str, Ipv
 fn move_host_names(line: &str, root_name: &str, (host_name, host_address): (&str, Ipv4Addr)) -> Option<String> {
     let mut words = line.split('#').next()?.split_whitespace();
     let address = words.next()?.parse().ok().filter(IpAddr::is_loopback)?;
-    let first_label = |name: &str| name.split('.').next().unwrap_or(name).to_ascii_lowercase();
     // A worker may have its host's name. Programs listen on their own name, so the root keeps it.
     let (moved, kept): (Vec<_>, Vec<_>) = words.partition(|name| {
         (address == OWN_NAME_ADDRESS || first_label(name) == first_label(host_name))
@@ -39,13 +38,19 @@ fn move_host_names(line: &str, root_name: &str, (host_name, host_address): (&str
 /// Rewrites /etc/hosts for a job that has the host's name but not its address. Programs such as Spark and Erlang listen
 /// on their own name and connect to it, so the name must lead to the job.
 pub(super) fn with_own_name_on_loopback(of_host: &str, own_name: &str) -> String {
+    let is_own = |name: &&str| first_label(name) == first_label(own_name);
     let rewrite = |line: &str| {
-        let (address, names) = line.trim_start().split_once(char::is_whitespace)?;
-        let is_own = names.split('#').next()?.split_whitespace().any(|name| name.eq_ignore_ascii_case(own_name));
-        (is_own && !address.parse::<IpAddr>().ok()?.is_loopback()).then(|| format!("{OWN_NAME_ADDRESS} {names}"))
+        let mut words = line.split('#').next()?.split_whitespace();
+        let address = words.next()?.parse::<IpAddr>().ok().filter(|address| !address.is_loopback())?;
+        let (own, others): (Vec<_>, Vec<_>) = words.partition(is_own);
+        (!own.is_empty()).then(|| format!("{OWN_NAME_ADDRESS} {}\n{address} {}", own.join(" "), others.join(" ")))
     };
     let lines = of_host.lines().map(|line| rewrite(line).unwrap_or_else(|| line.to_owned()) + "\n");
     lines.chain([format!("{OWN_NAME_ADDRESS} {own_name}\n")]).collect()
+}
+
+fn first_label(name: &str) -> String {
+    name.split('.').next().unwrap_or(name).to_ascii_lowercase()
 }
 
 #[cfg(test)]

@@ -72,19 +72,19 @@ impl NetworkConfig {
         let host_name = host_name();
         Self {
             hosts: hosts_file(&hosts, name, address.map(|address| (host_name.as_str(), address))),
+            resolvers: rewrite_resolvers(&read_text(RESOLVERS_FILE)),
             ..Self::private()
         }
     }
 
-    /// Builds the configuration of a private network from the host's current one, without a list of hosts.
+    /// Builds the configuration of a private network from the host's current one, without hosts or resolvers.
     pub(crate) fn private() -> Self {
         let is_default_route = |route: &str| route.starts_with(&format!("{:032} 00 ", 0)) && !route.ends_with(" lo");
         Self {
             is_own: true,
             interface: default_route(&read_text("/proc/net/route")).map(|(interface, _)| interface.to_owned()),
             has_ipv6: read_text("/proc/net/ipv6_route").lines().any(is_default_route),
-            hosts: String::new(),
-            resolvers: rewrite_resolvers(&read_text(RESOLVERS_FILE)),
+            ..Self::default()
         }
     }
 
@@ -142,15 +142,19 @@ impl Pasta {
     }
 }
 
-/// Returns the files of the host that must differ for a job with a private network, each with its new contents. A job
-/// that may change the host keeps the real /etc/hosts.
-pub(crate) fn files_in_host_view(is_host_read_only: bool) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
-    let adapt = |path, rewrite: fn(&str) -> String| {
-        let original = Some(read_text(path)).filter(|text| !text.is_empty())?;
-        Some(rewrite(&original)).filter(|text| *text != original).map(|text| (path, text.into_bytes()))
-    };
-    let hosts = adapt(HOSTS_FILE, |hosts| with_own_name_on_loopback(hosts, &host_name()));
-    adapt(RESOLVERS_FILE, rewrite_resolvers).into_iter().chain(hosts.filter(|_| is_host_read_only))
+/// Returns the path and the contents of /etc/hosts for a job that has the host's files and a private network.
+pub(crate) fn hosts_in_host_view() -> Option<(PathBuf, Vec<u8>)> {
+    let hosts = with_own_name_on_loopback(&read_text(HOSTS_FILE), &host_name());
+    Path::new(HOSTS_FILE).exists().then(|| (HOSTS_FILE.into(), hosts.into_bytes()))
+}
+
+/// Returns the host's resolvers that are on its loopback interface.
+pub(crate) fn loopback_resolvers() -> Vec<IpAddr> {
+    read_text(RESOLVERS_FILE).lines().filter_map(resolver_address).filter(IpAddr::is_loopback).collect()
+}
+
+fn resolver_address(line: &str) -> Option<IpAddr> {
+    line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
 }
 
 fn read_text(path: &str) -> String {
@@ -213,9 +217,8 @@ fn source_address_towards(target: Ipv4Addr) -> Option<Ipv4Addr> {
 /// Rewrites a host's resolv.conf for use in another network namespace. pasta can only reach a loopback resolver if it
 /// is the host's first one.
 fn rewrite_resolvers(resolvers: &str) -> String {
-    let server = |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse::<IpAddr>().ok();
-    let first = resolvers.lines().filter_map(server).find(IpAddr::is_ipv4);
-    let lines = resolvers.lines().filter_map(|line| match server(line) {
+    let first = resolvers.lines().filter_map(resolver_address).find(IpAddr::is_ipv4);
+    let lines = resolvers.lines().filter_map(|line| match resolver_address(line) {
         Some(server) if server.is_loopback() && Some(server) == first => {
             Some(format!("nameserver {RESOLVER_ADDRESS}\n"))
         }
@@ -236,10 +239,12 @@ pub(crate) fn allow_tun_access() -> io::Result<()> {
     Ok(())
 }
 
-/// Brings up the loopback interface in this thread's new network namespace, and limits its TCP send buffers.
+/// Brings up the loopback interface in this thread's new network namespace, and sizes its TCP buffers.
 pub(crate) fn configure_namespace() -> io::Result<()> {
     // Pasta drops the packets of a sender with a larger buffer, which makes uploads stall.
     fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 16384 131072").context("tcp_wmem")?;
+    // The receiver makes up for that, so that a test can still write to a local connection before it reads from it.
+    fs::write("/proc/sys/net/ipv4/tcp_rmem", "4096 6291456 6291456").context("tcp_rmem")?;
 
     const NLM_F_REQUEST: u16 = 1;
     const RTM_NEWLINK: u16 = 16;

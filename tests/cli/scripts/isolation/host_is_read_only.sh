@@ -1,5 +1,5 @@
 # Tests that a job writes only to its own directories and to those that it shares on purpose.
-#: requires is_root && type setpriv socat pasta jq && unshare -mn true
+#: requires is_root && type setpriv socat pasta jq ssh && unshare -mn true
 #: use basics
 #: use isolation
 #: unshare
@@ -56,11 +56,18 @@ job 'socat -u UNIX:/run/open.sock -; socat -u UNIX:/run/user/65534/shared.sock -
 isolated_host; agent root 'shared_paths = ["/"]'; writes /mnt/scratch/x
 #> yes
 
-## a shared path must exist
-isolated_host; settings 'shared_paths = ["/mnt/typo"]'; remuda agent --config /mnt/agent.toml --check
-#> {}shared_paths: /mnt/typo: No such file or directory{}
-#> hint: {}
-#> [exit 2]
+## the workers wait for a shared path, which may be a link into a directory that jobs do not see
+isolated_host; mount -t tmpfs private /var/tmp; mkdir -m 777 /var/tmp/cache; agent root 'shared_paths = ["/mnt/cache"]'; why_out
+#> remuda-isolation: create this path, or correct the agent's shared_paths: /mnt/cache
+exits 2 'shared_paths: /mnt/cache does not exist' remuda agent --config /mnt/agent.toml --check
+ln -s /var/tmp/cache /mnt/cache; quiet remuda worker resume w-1; job 'touch /mnt/cache/x'; ls /var/tmp/cache
+#> x
+
+## ssh accepts the host's settings under an ordinary user's agent
+isolated_host; mount -t tmpfs -o mode=755 private /etc/ssh; mkdir /etc/ssh/ssh_config.d
+echo 'Include /etc/ssh/ssh_config.d/*.conf' > /etc/ssh/ssh_config; echo 'Port 2222' > /etc/ssh/ssh_config.d/port.conf
+agent user; job 'ssh -G example | grep ^port'
+#> port 2222
 
 ## the agent closes a directory that somebody else has created
 isolated_host; mkdir -m 755 /mnt/state /mnt/state/workers; agent root; when_workers available 1; stat -c %a /mnt/state

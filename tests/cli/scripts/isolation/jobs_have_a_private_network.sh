@@ -1,25 +1,27 @@
 # Tests that a job has its own ports, and reaches everything that its host does except the loopback interface.
-#: requires is_root && type setpriv socat pasta pgrep /usr/bin/python3 && unshare -mn true
+#: requires is_root && type setpriv socat pasta pgrep curl /usr/bin/python3 && unshare -mn true
 #: use basics
 #: use isolation
 #: unshare
 
-# Starts servers on a private port, on a listed one and on the LAN.
-servers() { isolated_host; serve 127.0.0.1 5432 database; serve 127.0.0.1 3128 proxy; serve 10.9.0.1 443 mirror; }
-REACH='for server in 127.0.0.1:5432 localhost:3128 10.9.0.1:443; do socat -u TCP:$server - 2> /dev/null || echo none; done | xargs'
+# Starts servers on a private port, on a listed one and on the LAN, where the host has its own name and an alias.
+servers() {
+  isolated_host; serve 127.0.0.1 5432 database; serve 127.0.0.1 3128 proxy; serve 10.9.0.1 443 mirror
+  hostname build-1; printf '127.0.0.1 localhost\n10.9.0.1 build-1 mirror.example\n' > /mnt/hosts; mount --bind /mnt/hosts /etc/hosts
+}
+REACH='for server in 127.0.0.1:5432 localhost:3128 mirror.example:443; do socat -u TCP:$server - 2> /dev/null || echo none; done | xargs'
 # The server closes first and does not set SO_REUSEADDR, so on the host its port would be blocked for a minute.
+# The last client writes although nobody reads, which a host's buffers allow.
 LISTEN='python3 -c "
 import socket
 for port in 80, 5432:
     server = socket.socket(); server.bind((socket.gethostname(), port)); server.listen()
     client = socket.create_connection(server.getsockname()); server.accept()[0].close(); client.recv(1)
+socket.create_connection(server.getsockname(), timeout=20).sendall(bytes(2_000_000))
 print(\"bound\")"'
 
-# check KIND: tries the servers, and listens in two jobs in a row. The host's name has the host's address.
-check() {
-  servers; hostname build-1; printf '127.0.0.1 localhost\n10.9.0.1 build-1\n' > /mnt/hosts; mount --bind /mnt/hosts /etc/hosts
-  agent "$1" 'host_ports = [3128]'; job "$REACH"; job "$LISTEN"; job "$LISTEN"
-}
+# check KIND: tries the servers, and listens in two jobs in a row.
+check() { servers; agent "$1" 'host_ports = [3128]'; job "$REACH"; job "$LISTEN"; job "$LISTEN"; }
 
 # Prints the IDs of the pasta processes of this case.
 pasta_ids() { pgrep -P "$(pgrep -d , --ns $$ --nslist uts -f keep_network)"; }
@@ -47,15 +49,25 @@ servers; ip link set lan down; agent user 'host_ports = [3128]'; job "$REACH"; i
 
 ## a forwarded connection is not root's
 isolated_host; agent root "host_ports = [${REMUDA_ENDPOINTS##*:}]"
-job "REMUDA_ENDPOINTS=$REMUDA_ENDPOINTS /mnt/remuda pool list 2>&1 | grep -o -m 1 'needs* an account\|UNAUTHENTICATED\|token'"
-#> {}
+job "REMUDA_ENDPOINTS=$REMUDA_ENDPOINTS /mnt/remuda pool list 2>&1 | grep -o -m 1 TOKEN_NEEDED"
+#> TOKEN_NEEDED
 
-## a resolver on the host's loopback interface is reached, even through a link
-isolated_host; echo 'nameserver 127.0.0.53' > /run/stub.conf; mkdir /mnt/upper /mnt/work
-mount -t overlay -o lowerdir=/etc,upperdir=/mnt/upper,workdir=/mnt/work private /etc; ln -sf /run/stub.conf /etc/resolv.conf
+## a response that is cut off does not look whole
+isolated_host; /usr/bin/python3 -c '
+import socket, struct
+client = socket.create_server(("127.0.0.1", 3131)).accept()[0]
+client.recv(999); client.sendall(b"HTTP/1.0 200 OK\r\n\r\nfirst half")
+client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)); client.close()' &
+when 'ss -ltn | grep :3131'; agent root 'host_ports = [3131]'; job 'curl -s -o /dev/null 127.0.0.1:3131'
+#> [exit 56]
+
+## the resolvers on the host's loopback interface keep their addresses
+isolated_host; printf 'nameserver 127.0.0.53\nnameserver 127.0.0.1\n' > /mnt/resolvers; mount --bind /mnt/resolvers /etc/resolv.conf
 socat UDP-RECVFROM:53,bind=127.0.0.53,fork 'SYSTEM:read question; echo answer' & SERVERS+=($!); when 'ss -lun | grep :53'
-agent root; job 'echo question | socat -t 20 - "UDP:$(cut -d " " -f 2 /etc/resolv.conf):53,readbytes=7"'
+serve 127.0.0.1 53 long; agent root
+job 'echo question | socat -t 20 - UDP:127.0.0.53:53,readbytes=7; socat -u TCP:127.0.0.1:53 -; cmp /mnt/resolvers /etc/resolv.conf'
 #> answer
+#> long
 
 ## a lease's commands share the network, which outlives the agent for as long as they run
 servers; agent user 'host_ports = [3128]'; quiet remuda acquire --wait 30s
