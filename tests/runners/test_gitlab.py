@@ -1,7 +1,7 @@
 """The two ways to run GitLab's jobs: the driver for the custom executor, and `gitlab-runner run-single`.
 
 Neither Debian nor conda-forge packages gitlab-runner, so these tests call the driver as that program does, and replace
-`run-single` with a script that prints its log lines.
+`run-single` with a script that prints its log lines. `Job` follows `executors/custom/custom.go` of gitlab-runner 19.8.
 """
 
 import itertools
@@ -11,11 +11,12 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from farm import IS_ROOT, JsonServer, needs_fresh_root, readiness, require
+from farm import IS_ROOT, Farm, JsonServer, needs_fresh_root, readiness, require
 from remuda_testbed import until
 from remuda_testbed.http import serving
 
@@ -25,7 +26,7 @@ JOB_IDS = itertools.count(1)
 
 
 class Job:
-    """One job, as gitlab-runner presents it to the driver of a custom executor."""
+    """One job, as gitlab-runner presents it to the driver of a custom executor. `variables` are already expanded."""
 
     def __init__(self, farm, name, *, project=7, settings="", variables=(), **fields):
         require(Path(shutil.which("jq") or "jq"))
@@ -47,6 +48,7 @@ class Job:
         (self.directory / "response.json").write_text(json.dumps(response | fields))
         self.environment = farm.environment | {f"CUSTOM_ENV_{key}": value for key, value in variables.items()}
         self.environment |= {
+            "CUSTOM_ENV_CI_JOB_SERVICES": json.dumps([{"name": it["name"]} for it in fields.get("services", [])]),
             "JOB_RESPONSE_FILE": str(self.directory / "response.json"),
             "BUILD_EXIT_CODE_FILE": str(self.directory / "exit-code"),
             "BUILD_FAILURE_EXIT_CODE": str(BUILD_FAILURE),
@@ -170,20 +172,20 @@ def test_the_driver_runs_a_job_in_its_image_with_its_services_or_fails_it(new_fa
     farm.run("pool", "update", "default", f"--set=root.prepare={prepare}", f"--set=root.start={start}")
     until(lambda: re.search("^root.*prepared", farm.run("worker", "get", "w-1"), re.MULTILINE), seconds=600)
 
-    serve = 'sleep 2; echo "$GREETING$SECRET" >/index.html; exec httpd -f -h /'
+    serve = 'sleep 2; echo "$GREETING$SECRET" >/index.html; ln -s /root/builds/shop/file /file; exec httpd -f -h /'
     service = {"name": "localhost/team/web:1", "alias": "web", "entrypoint": ["sh", "-c"], "command": [serve]}
-    variables = {"BASE": "base", "GREETING": "it's me", "SECRET": "hidden"}
-    image = {"name": "localhost/${BASE}"}
-    job = Job(farm, "job", image=image, services=[service], variables=variables, settings="CONTAINER_OPTIONS=(-e A=1)")
+    variables = {"GREETING": "it's $me", "SECRET": "hidden"}
+    image, local = {"name": "localhost/base"}, "CONTAINER_OPTIONS=(-e A=1 --pull=missing)"
+    job = Job(farm, "job", image=image, services=[service], variables=variables, settings=local)
     assert job.prepare() == 0
     assert job.run("echo source >file", "get_sources") == 0
-    script = "cat /etc/os-release file; id -u; echo $A | tee built; wget -qO- web; wget -qO- localhost-team-web"
-    assert (job.run(script), job.output) == (0, "ID=tiny\nsource\n1000\n1\nit's me\nit's me\n")
+    script = "cat /etc/os-release file; id -u; echo $A | tee built; wget -qO- web; wget -qO- localhost-team-web/file"
+    assert (job.run(script), job.output) == (0, "ID=tiny\nsource\n1000\n1\nit's $me\nsource\n")
     assert (job.run("exit 3", "after_script"), (job.directory / "exit-code").read_text()) == (BUILD_FAILURE, "3\n")
     assert job.run("test -e built", "upload_artifacts_on_success") == 0
     job.cleanup()
 
-    cancelled = Job(farm, "cancelled", settings="DEFAULT_IMAGE=localhost/base")
+    cancelled = Job(farm, "cancelled", settings=f"DEFAULT_IMAGE=localhost/base; {local}")
     assert cancelled.prepare() == 0
     script = cancelled.start_script("echo begun; sleep 600")
     assert script.stdout.readline() == "begun\n"
@@ -194,6 +196,7 @@ def test_the_driver_runs_a_job_in_its_image_with_its_services_or_fails_it(new_fa
 
     for name, more, wanted in [
         ("bad-image", {"image": {"name": "localhost/Invalid"}}, "invalid reference format"),
+        ("not-pulled", {"image": image}, "localhost/v2/"),
         ("bad-login", {"image": image, "variables": {"DOCKER_AUTH_CONFIG": "{hunter2"}}, "not a JSON object"),
     ]:
         bad = Job(farm, name, **more)
@@ -201,6 +204,107 @@ def test_the_driver_runs_a_job_in_its_image_with_its_services_or_fails_it(new_fa
         bad.cleanup()
     farm.settles()
     assert [name for name, state in farm.jobs() if state == "succeeded"] == ["job"]
+
+
+def containers(job: Job) -> list[list[str]]:
+    """Runs the prepare stage on this machine, and returns the arguments of each `docker run` and `docker create`.
+
+    The lines of an `--env-file` follow as `secret LINE`.
+    """
+    programs, record = job.directory / "bin", job.directory / "containers"
+    programs.mkdir()
+    (job.directory / "remuda/stages").mkdir(parents=True)
+    (programs / "remuda").write_text('#!/bin/sh\nwhile [ "$1" != -- ]; do shift; done; shift; exec "$@"\n')
+    (programs / "docker").write_text(f"""#!{sys.executable}
+import json, sys
+words = sys.argv[3:]
+if "--env-file" in words:
+    words += [f"secret {{line}}" for line in open(words[words.index("--env-file") + 1]).read().splitlines()]
+if sys.argv[1] == "--config":
+    print(json.dumps(words), file=open("{record}", "a"))
+""")
+    for program in programs.iterdir():
+        program.chmod(0o755)
+
+    job.environment |= {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(job.directory)}
+    status = job.finish(job.start("prepare"))
+    return [json.loads(line) for line in record.read_text().splitlines()] if status == 0 else []
+
+
+def environment(words: list[str]) -> dict[str, str]:
+    return dict(word.removeprefix("--env=").split("=", 1) for word in words if word.startswith("--env="))
+
+
+def test_containers_get_the_values_that_gitlab_runner_has_computed(farm: Farm) -> None:
+    """`Build.GetServiceVariables` and `createContainerConfig` of gitlab-runner 19.8."""
+    computed = {"PASSWORD": "pa$word", "HASH": "$2b$12$abc", "TEXT": "a\nb", "CI_PROJECT_DIR": "/builds/shop"}
+    secrets = {"SECRET": "hid$den", "KEY": "two\nlines", "FILE": "content", "VAULT": "from vault"}
+    listed = [
+        {"key": "PASSWORD", "value": "pa$$word", "public": True},
+        {"key": "HASH", "value": "$2b$12$abc", "public": True, "raw": True},
+        {"key": "TEXT", "value": "a\nb", "public": True},
+        {"key": "SECRET", "value": "a default in the pipeline", "public": True},
+        {"key": "SECRET", "value": "hid$$den"},
+        {"key": "KEY", "value": "two\nlines"},
+        {"key": "FILE", "value": "content", "public": True, "file": True},
+        {"key": "VAULT", "value": "a default in the pipeline", "public": True},
+    ]
+    own = [{"key": "A", "value": "one"}, {"key": "B", "value": "${A}-two"}]
+    fields = {"image": {"name": "base"}, "services": [{"name": "db", "variables": own}], "secrets": {"VAULT": {}}}
+    job = Job(farm, "job", variables=computed | secrets, **fields)
+    response = job.directory / "response.json"
+    response.write_text(json.dumps(json.loads(response.read_text()) | {"variables": listed}))
+    job.environment["CUSTOM_ENV_CI_JOB_SERVICES"] = json.dumps([{"variables": {"A": "one", "B": "one-two"}}])
+
+    service, container = containers(job)
+    assert environment(service) == computed | {"A": "one", "B": "one-two"}
+    assert environment(container) == computed
+    assert [word for word in service + container if word.startswith("secret ")] == ["secret SECRET=hid$den"]
+
+
+@pytest.mark.parametrize(("value", "is_raw", "works"), [("one", False, True), ("$a", True, True), ("$a", False, False)])
+def test_a_service_variable_that_an_old_runner_has_not_expanded_fails_the_job(
+    farm: Farm, value: str, *, is_raw: bool, works: bool
+) -> None:
+    service = {"name": "db", "variables": [{"key": "A", "value": value, "raw": is_raw}]}
+    job = Job(farm, "job", image={"name": "base"}, services=[service])
+    assert [environment(words) for words in containers(job)] == ([{"A": value}, {}] if works else [])
+    assert ("needs gitlab-runner 19.0" in job.output) != works
+
+
+@pytest.mark.parametrize(("options", "policy"), [("", "--pull=always"), ("--pull=never", "--pull=never")])
+def test_a_job_and_its_services_have_the_same_mounts_and_pull_policy(farm: Farm, options: str, policy: str) -> None:
+    """`createHostConfigForService` and `GetPullPolicies` of gitlab-runner 19.8."""
+    job = Job(farm, "job", image={"name": "base"}, services=[{"name": "db"}], settings=f"CONTAINER_OPTIONS=({options})")
+    service, container = containers(job)
+    for words in [service, container]:
+        assert f"{job.directory}/builds:{job.directory}/builds" in words
+        assert [word for word in words if word.startswith("--pull")][-1:] == [policy]
+
+
+@pytest.mark.parametrize(
+    ("field", "values", "is_protected"),
+    [
+        (True, [], True),
+        (False, ["true"], False),
+        (None, ["true", "false"], True),
+        (None, ["false", "true"], False),
+        (None, [], False),
+    ],
+)
+def test_only_the_server_gives_a_job_the_caches_of_protected_branches(
+    farm: Farm, *, field: bool | None, values: list[str], is_protected: bool
+) -> None:
+    """`Build.IsProtected` of gitlab-runner 19.8."""
+    job = Job(farm, "job")
+    response = json.loads((job.directory / "response.json").read_text())
+    response["git_info"]["protected"] = field
+    response["variables"] = [{"key": "CI_COMMIT_REF_PROTECTED", "value": value} for value in values]
+    (job.directory / "response.json").write_text(json.dumps(response))
+    assert job.prepare() == 0
+    key = f"gitlab-7{'-protected' * is_protected}.gitlab.example"
+    assert farm.jobs(**{"job-key": key}) == [("job", "running")]
+    job.cleanup()
 
 
 def run_single(farm, text, *options):
