@@ -120,7 +120,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             tracing::warn!("{}; {}", line(&limitation.detail), limitation.remedy);
         }
 
-        let orphans = self.store.collect_orphans::<F>()?;
+        let orphans = self.store.collect_orphans::<F>(&self.source.identity())?;
         let mut warnings: FuturesUnordered<_> =
             orphans.iter().map(|(directory, key)| self.warn_if_running(directory, key)).collect();
 
@@ -191,7 +191,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let job = self.client.request(request).await.ok().and_then(|response| response.job);
         if let Some(job) = job.filter(|job| job.state() == job::State::Running) {
             tracing::warn!(
-                "{} on {} was left running by a command with other options, and will be stopped within 5 minutes. To \
+                "{} on {} was left running by a command for other CI jobs, and will be stopped within 5 minutes. To \
                  take it over, restart that command, or this one with --state-dir {}",
                 line(&job.job_id),
                 short_name(&job.worker),

@@ -8,7 +8,7 @@
 //!   another server, and never appears in a message.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use remuda_daemon::address::with_bracket_hint;
 use remuda_daemon::files;
@@ -25,8 +25,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a response body in bytes.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
-/// The default and maximum delay in seconds after a rate limit. The default applies if the CI server gives neither
-/// `Retry-After` nor `RateLimit-Reset`.
+/// The default and maximum delay in seconds after a rate limit. The default applies if the CI server does not say
+/// when to retry.
 const RATE_LIMIT_DELAY_SECS: [u64; 2] = [60, 3_600];
 
 /// A failed request to the CI server.
@@ -247,15 +247,17 @@ fn error_from_response(call: &str, response: &Response, body: &[u8], secret: &st
     // Redact the token, because some servers echo one that they reject.
     let detail: String = detail.replace(secret, "..").chars().take(300).collect();
 
+    let is_exhausted = header("x-ratelimit-remaining") == Some("0");
     let is_limited = status == StatusCode::TOO_MANY_REQUESTS
-        || header("x-ratelimit-remaining") == Some("0")
+        || is_exhausted
         || (status == StatusCode::FORBIDDEN && detail.contains("rate limit"));
-    let seconds = header(RETRY_AFTER.as_str()).and_then(|seconds| seconds.parse().ok());
-    // Some servers put a Unix time in this header instead of a number of seconds.
-    let reset = header("ratelimit-reset").and_then(|seconds| seconds.parse::<u64>().ok());
-    let reset = reset.filter(|seconds| *seconds <= RATE_LIMIT_DELAY_SECS[1]).map(|seconds| seconds.max(1));
-    let retry_after = seconds
-        .or(is_limited.then_some(reset.unwrap_or(RATE_LIMIT_DELAY_SECS[0])))
+    let number = |name: &str| header(name)?.parse::<u64>().ok();
+    // Some servers put a Unix time in `RateLimit-Reset` instead of a number of seconds. GitHub's header always has one.
+    let reset = number("ratelimit-reset").filter(|seconds| *seconds <= RATE_LIMIT_DELAY_SECS[1]);
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let reset = reset.or(number("x-ratelimit-reset").filter(|_| is_exhausted).and_then(|time| time.checked_sub(now)));
+    let retry_after = number(RETRY_AFTER.as_str())
+        .or(is_limited.then_some(reset.unwrap_or(RATE_LIMIT_DELAY_SECS[0]).max(1)))
         .map(|seconds| Duration::from_secs(seconds.min(RATE_LIMIT_DELAY_SECS[1])));
 
     let is_transient =

@@ -25,6 +25,18 @@ enum AnyCiSystem {
     Command(Box<command::CommandProvider>),
 }
 
+/// Evaluates `$body` with `$source` bound to whichever CI system `$any` holds.
+macro_rules! with_source {
+    ($any:expr, $source:ident => $body:expr) => {
+        match $any {
+            AnyCiSystem::Gitea($source) => $body,
+            AnyCiSystem::Github($source) => $body,
+            AnyCiSystem::Buildkite($source) => $body,
+            AnyCiSystem::Command($source) => $body,
+        }
+    };
+}
+
 impl Provider {
     /// Creates a provider for Gitea Actions.
     pub fn gitea(settings: &GiteaSettings) -> Result<Self, Error> {
@@ -48,26 +60,12 @@ impl Provider {
 
     /// Describes the CI system's runner program.
     pub fn program(&self) -> RunnerProgram {
-        match &self.0 {
-            AnyCiSystem::Gitea(source) => source.program(),
-            AnyCiSystem::Github(source) => source.program(),
-            AnyCiSystem::Buildkite(source) => source.program(),
-            AnyCiSystem::Command(source) => source.program(),
-        }
+        with_source!(&self.0, source => source.program())
     }
 
     /// Verifies the CI server's URL and token, and returns a description of the jobs that would be run.
     pub async fn connect(&self) -> Result<String, Error> {
-        async fn connect(source: &impl CiSystem) -> Result<String, Error> {
-            source.connect().await?;
-            Ok(source.describe_jobs())
-        }
-        match &self.0 {
-            AnyCiSystem::Gitea(source) => connect(&**source).await,
-            AnyCiSystem::Github(source) => connect(&**source).await,
-            AnyCiSystem::Buildkite(source) => connect(&**source).await,
-            AnyCiSystem::Command(source) => connect(&**source).await,
-        }
+        Ok(with_source!(&self.0, source => source.connect().await.map(|()| source.describe_jobs()))?)
     }
 
     /// Runs the CI system's jobs on leased workers until `stop` is cancelled.
@@ -81,19 +79,6 @@ impl Provider {
         settings: EngineSettings,
         stop: &CancellationToken,
     ) -> Result<(), Error> {
-        match self.0 {
-            AnyCiSystem::Gitea(source) => {
-                AutoscalingEngine::<_, F>::new(client, *source, settings).await?.run(stop).await
-            }
-            AnyCiSystem::Github(source) => {
-                AutoscalingEngine::<_, F>::new(client, *source, settings).await?.run(stop).await
-            }
-            AnyCiSystem::Buildkite(source) => {
-                AutoscalingEngine::<_, F>::new(client, *source, settings).await?.run(stop).await
-            }
-            AnyCiSystem::Command(source) => {
-                AutoscalingEngine::<_, F>::new(client, *source, settings).await?.run(stop).await
-            }
-        }
+        with_source!(self.0, source => AutoscalingEngine::<_, F>::new(client, *source, settings).await?.run(stop).await)
     }
 }

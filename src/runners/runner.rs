@@ -64,7 +64,7 @@ pub(crate) struct Runner {
     /// Whether the runner could not start because the agent of its worker did not respond.
     is_agent_unreachable: Cell<bool>,
     output: RefCell<RunnerOutput>,
-    /// The job result that the runner has printed. It is used if the CI server reports none.
+    /// The job result that the runner has printed. It overrides the CI server's, which may be premature.
     printed_result: Cell<Option<JobResult>>,
     /// Wakes the future that manages this runner when it gets a job or a result, or is asked to shut down.
     wakeup: Notify,
@@ -132,10 +132,10 @@ impl Runner {
         }
     }
 
-    /// Records the runner's job and returns `true` if that changed anything. A known result is never overwritten,
-    /// because a poll may return older data.
+    /// Records the runner's job and returns `true` if that changed anything. Only another result replaces a known
+    /// one, because a poll may return older data.
     pub(crate) fn set_job(&self, job: CiJob) -> bool {
-        let is_new = self.job().is_none_or(|known| known != job && known.result.is_none());
+        let is_new = self.job().is_none_or(|known| known != job && (known.result.is_none() || job.result.is_some()));
         if is_new {
             self.registration.borrow_mut().job = Some(job);
             self.wakeup.notify_one();

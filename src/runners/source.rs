@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use remuda_daemon::labels::{build_job_key, to_label_value};
+use remuda_daemon::labels::to_label_value;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +47,12 @@ pub(crate) trait CiSystem {
     /// overlap, and the engine saves the runners' jobs from one call before it makes the next.
     async fn poll(&self, request: PollRequest<'_>) -> Result<PolledJobs, CiServerError>;
 
+    /// Returns the job key that selects the caches of a runner for `job`, or `None` if it gets none. Caches come with
+    /// the lease, so a runner must have none if the CI server may give it a job of another branch.
+    async fn job_key(&self, _job: &CiJob) -> Result<Option<String>, CiServerError> {
+        Ok(None)
+    }
+
     /// Registers a runner with the CI server and returns how to launch it, or `None` if its job is no longer available.
     async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError>;
 
@@ -57,6 +63,11 @@ pub(crate) trait CiSystem {
     /// whose polls report every job.
     async fn job_status(&self, _runner: &RunnerRegistration) -> Result<JobStatus, CiServerError> {
         Ok(JobStatus::Unknown)
+    }
+
+    /// Returns `true` if a runner whose job was reported as over can be killed without ending a running job.
+    async fn confirm_job_end(&self, _runner: &RunnerRegistration) -> Result<bool, CiServerError> {
+        Ok(true)
     }
 
     /// Determines which job a runner had, after the runner has ended. Returns `None` if it had no job.
@@ -152,6 +163,8 @@ pub(crate) struct CiJob {
     /// The name of the group of interchangeable jobs that this job belongs to. A runner started for one job can take
     /// any job in the same group, but no others.
     pub(crate) group: String,
+    /// The exact name of the job's branch, if its integration needs it.
+    pub(crate) branch: String,
     /// The labels that the job gets in the Remuda cluster.
     pub(crate) labels: BTreeMap<String, String>,
     /// The amount added to the `--priority` value when a worker is leased for this job.
@@ -166,15 +179,6 @@ impl CiJob {
         let value = to_label_value(text);
         self.labels.extend((!value.is_empty()).then(|| (key.to_owned(), value)));
         self
-    }
-
-    /// Labels the job so that it shares its caches on the workers with other jobs of the repository or pipeline `name`.
-    /// Use this only if the runner cannot take jobs from elsewhere, because a job can poison the caches.
-    pub(crate) fn with_repository_caches(self, server: &str, name: &str) -> Self {
-        self.with_label(
-            "job-key",
-            &build_job_key(name, &blake3::hash(format!("runners {server} {name}").as_bytes()).to_hex()),
-        )
     }
 }
 
@@ -220,6 +224,8 @@ pub(crate) enum RunnerReport {
 pub(crate) struct RunnerRegistration {
     /// The runner's name at the CI server: its worker's ID plus eight random hex digits. Empty until it has a worker.
     pub(crate) name: String,
+    /// The runner's ID at the CI server, if its integration needs one.
+    pub(crate) id: Option<u64>,
     /// The job that the runner was started for.
     pub(crate) wanted: CiJob,
     /// The job that the runner actually took, if any.
@@ -265,6 +271,8 @@ pub(crate) struct LaunchSpec {
     pub(crate) secret: String,
     /// The runner's job, if it can only take that one.
     pub(crate) job: Option<CiJob>,
+    /// The value for [`RunnerRegistration::id`].
+    pub(crate) id: Option<u64>,
 }
 
 /// The result of trying to stop an idle runner from taking jobs, so that it can be shut down.

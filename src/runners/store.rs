@@ -3,6 +3,7 @@
 //!
 //! ```text
 //!   lock            held by the engine that is using the directory
+//!   source.note     a hash of the identity of that engine's CI system
 //!   EPOCH.json      a runner's lease, name and job; never a credential of the CI server
 //!   NAME.note       a value that a source wants to keep across restarts
 //! ```
@@ -23,6 +24,7 @@ use crate::source::RunnerRegistration;
 
 /// How long to wait for a locked directory, which another engine may only be inspecting as it starts.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(200);
+const SOURCE_NOTE_NAME: &str = "source";
 
 #[derive(Debug)]
 pub(crate) struct StateStore {
@@ -66,9 +68,11 @@ impl StateStore {
     /// Looks for runners in the default state directories that no engine is using. A restart with other settings can
     /// leave runners there.
     ///
-    /// Moves the runners into this store if they are known to belong to this service. Otherwise returns them with their
-    /// directories.
-    pub(crate) fn collect_orphans<F: Frontend>(&self) -> Result<Vec<(PathBuf, LeaseKey)>, Error> {
+    /// Moves the runners into this store if they belong to the CI system with this `identity`, or to this service.
+    /// Otherwise returns them with their directories.
+    pub(crate) fn collect_orphans<F: Frontend>(&self, identity: &str) -> Result<Vec<(PathBuf, LeaseKey)>, Error> {
+        let source = blake3::hash(identity.as_bytes()).to_string();
+        self.write_note(SOURCE_NOTE_NAME, &source);
         let entries = F::default_state_directory().ok().and_then(|parent| fs::read_dir(parent).ok());
         let mut orphans = Vec::new();
 
@@ -78,7 +82,7 @@ impl StateStore {
             let other = Self { directory, _lock: LockedFile(lock) };
 
             for (key, runner) in other.load::<F>() {
-                if F::owns_default_state_directory() {
+                if F::owns_default_state_directory() || other.read_note(SOURCE_NOTE_NAME) == source {
                     self.save::<F>(&key, &runner)?;
                     other.remove(&key);
                 } else {
@@ -130,7 +134,7 @@ impl StateStore {
     }
 
     /// Saves a short text under `name` for a CI integration to read after a restart. Write errors are ignored, because
-    /// these notes are only an optimization.
+    /// the engine works without these notes.
     pub(crate) fn write_note(&self, name: &str, text: &str) {
         let path = self.directory.join(name).with_extension("note");
         let _ = atomic_file::replace(&path, text.as_bytes(), 0o600, Durability::Nothing);

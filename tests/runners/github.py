@@ -75,6 +75,8 @@ class Proxy(ThreadingHTTPServer):
         github.url = f"http://{self.address}"
         self.unnamed = set()
         self.keeps_one_label = False
+        # The result of a `JobCompleted` event that is added after each `JobStarted`, if any.
+        self.premature_result = None
         self.refused_removals = 0
         # Called before a message that announces a job's start is passed on, and after its acknowledgement.
         self.before_job_started = self.after_job_started_acknowledged = lambda: None
@@ -97,5 +99,8 @@ class Proxy(ThreadingHTTPServer):
         if any(event["messageType"] == "JobStarted" for event in events):
             self.job_started_messages.add(str(message["messageId"]))
             self.before_job_started()
+        if self.premature_result:
+            early = {"messageType": "JobCompleted", "result": self.premature_result}
+            events += [event | early for event in events if event["messageType"] == "JobStarted"]
         events = [event | {"runnerName": ""} if event["messageType"] in self.unnamed else event for event in events]
         return json.dumps(message | {"body": json.dumps(events)})

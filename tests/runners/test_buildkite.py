@@ -1,4 +1,7 @@
-"""The contract with Buildkite's Stacks API, against a server that is modeled on its manual and its client library."""
+"""The contract with Buildkite's Stacks API, against a server that is modeled on its manual and its client library.
+
+The manual is `pages/apis/agent_api/stacks.md` in buildkite/docs, as of January 2027.
+"""
 
 import json
 import re
@@ -9,7 +12,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
-from farm import IS_ROOT, NODE, STAND_INS, UPLOADED, readiness, require
+from farm import IS_ROOT, NODE, STAND_INS, UPLOADED, Farm, readiness, require
 from remuda_testbed import until
 from remuda_testbed.http import QuietHandler, serving
 
@@ -73,6 +76,8 @@ class Buildkite(ThreadingHTTPServer):
                 return {"job_acquisition_tokens": tokens, "not_issued": sorted({*body["job_uuids"]} - {*ids})}
             case "POST", ["stacks", _, "jobs", "get-states"]:
                 return {"states": {one: self.jobs[one]["state"] for one in body["job_uuids"]}}
+            case "GET", ["stacks", _, "jobs", job]:
+                return {"id": job, "env": self.jobs[job].get("env", {})}
             case "POST", ["stacks", _, "jobs", job, "finish"]:
                 self.jobs[job] |= {"state": "finished", **body}
                 return {}
@@ -138,6 +143,40 @@ def test_each_job_is_reserved_once_and_listed_with_its_result(farm, buildkite):
     farm.keeps_no(TOKEN, "bkjat_")
     started.stop()
     assert not buildkite.stacks
+
+
+def test_a_rule_without_a_value_matches_any_agent_with_that_tag(farm: Farm, buildkite: Buildkite) -> None:
+    """The section on agent targeting in `pages/agent/cli/reference/start.md`."""
+    matching, other = buildkite.add("matching", "postgres="), buildkite.add("other", "redis=")
+    engine(farm, buildkite, "--tags", "postgres=17").says("other is left to other agents")
+    until(lambda: matching["agents"], 20)
+    assert not other["agents"]
+
+
+def test_a_branch_or_tag_shares_its_caches_with_no_other_and_with_no_pull_request(
+    farm: Farm, buildkite: Buildkite
+) -> None:
+    push, pull_request = {"BUILDKITE_PULL_REQUEST": "false"}, {"BUILDKITE_PULL_REQUEST": "12"}
+    builds = {
+        "main-1": ("main", push),
+        "main-2": ("main", push | {"BUILDKITE_TAG": ""}),
+        "feature": ("feature", push),
+        "tag": ("main", push | {"BUILDKITE_TAG": "main"}),
+        "fork": ("main", pull_request),
+        "review": ("feature", pull_request),
+        "unknown": ("main", {}),
+        "no-branch": ("", push),
+    }
+    for name, (branch, env) in builds.items():
+        buildkite.add(name, env=env)["listed"]["build"]["branch"] = branch
+    engine(farm, buildkite)
+    until(lambda: farm.jobs() == [(name, "succeeded") for name in sorted(builds)])
+
+    by_key: dict[str | None, set[str]] = {}
+    for job in farm.query("jobs")["jobs"]:
+        by_key.setdefault(job["jobLabels"].get("job-key"), set()).add(job["jobId"])
+    assert by_key.pop(None, None) == {"unknown", "no-branch"}
+    assert sorted(map(sorted, by_key.values())) == [["feature"], ["fork", "review"], ["main-1", "main-2"], ["tag"]]
 
 
 def test_a_slow_poll_does_not_bring_back_a_job_that_has_ended(new_farm):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from farm import readiness
+from farm import Farm, readiness
 from remuda_testbed import until
 
 # A runner that waits for a job. It exits on SIGQUIT unless it is running one.
@@ -143,8 +143,22 @@ def test_a_runner_that_dies_of_the_stop_signal_may_have_had_a_job(farm):
     assert "its result is unknown" in job["stopReason"]
 
 
+@pytest.mark.parametrize("option", ["--selector=!gpu", "--pool=other"])
+def test_a_restart_with_other_options_takes_over_the_runners(farm: Farm, option: str) -> None:
+    farm.run("pool", "create", "other")
+    runner = ["--", "sh", "-c", 'echo ready; until [ -e "$HOME/go" ]; do sleep 0.1; done']
+    engine = farm.runners("command", "--pool=default", *runner)
+    name = until(lambda: next((name for name, _ in farm.live() if name.startswith("w-")), None))
+    until(lambda: "ready" in farm.fails("logs", name)[1])
+    engine.kill()
+
+    farm.runners("command", option, *runner).says("ready")
+    farm.let_job_finish(name)
+    until(lambda: (name, "succeeded") in farm.jobs(), 30)
+
+
 @pytest.mark.parametrize("is_packaged_unit", [False, True])
-def test_a_restart_with_other_options_reports_or_takes_over_the_runners(farm, is_packaged_unit):
+def test_a_restart_with_another_command_reports_or_takes_over_the_runners(farm, is_packaged_unit):
     if is_packaged_unit:
         home = str(farm.directory / "remuda-runners-ci")
         farm.environment |= {"XDG_STATE_HOME": home, "STATE_DIRECTORY": home}

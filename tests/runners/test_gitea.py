@@ -3,11 +3,12 @@
 import os
 import re
 import signal
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from farm import JsonServer, fetch
+from farm import Farm, JsonServer, fetch
 from gitea import Gitea
 from remuda_testbed import until
 from remuda_testbed.http import serving
@@ -59,8 +60,9 @@ def test_jobs_end_as_their_workflows_say_and_are_listed_by_their_names(farm):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="jobs keep caches only where they have users of their own")
 @pytest.mark.sample
-def test_a_repository_has_its_own_caches_and_a_fresh_runner(new_farm):
+def test_a_repository_can_be_given_its_own_caches_and_has_a_fresh_runner(new_farm):
     farm = new_farm(workers=1)
+    farm.run("pool", "update", "default", "--set", "faults.job_key=repository")
     gitea = Gitea(farm)
     gitea.repository("web/shop"), gitea.repository("web/blog")
     token = gitea.new_token("write:repository,write:organization")
@@ -75,6 +77,15 @@ def test_a_repository_has_its_own_caches_and_a_fresh_runner(new_farm):
     gitea.ends("web/blog", ("other", "success"))
     gitea.ends("web/shop", ("first", "success"), ("second", "success"))
     farm.settles()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="jobs keep caches only where they have users of their own")
+def test_no_job_leaves_a_cache_because_gitea_chooses_a_runners_branch(new_farm: Callable[..., Farm]) -> None:
+    farm = new_farm(workers=1)
+    gitea = Gitea(farm)
+    gitea.engine(farm, gitea.repository("boss/app"))
+    gitea.push("boss/app", first="touch ~/.cache/poison", then={"run": "test ! -e ~/.cache/poison", "needs": "first"})
+    gitea.ends("boss/app", ("first", "success"), ("then", "success"))
 
 
 def test_the_runner_gets_the_users_configuration_and_its_repository_can_be_renamed(farm, gitea):

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from farm import readiness
+from farm import Farm, JsonServer, readiness
 from github import TOKEN, Github, Proxy
 from remuda_testbed import until
 from remuda_testbed.http import serving
@@ -31,6 +31,9 @@ def test_more_jobs_than_workers_end_with_their_results_and_leave_no_credentials(
     jobs = sorted((github.queue(label), states[label]) for label in ["ok", "fail", "cancel", "ok", "ok"])
     github.settles()
     assert [job for job in farm.jobs(repository="org.repo") if job[0].startswith("job-")] == jobs
+    assert not [job for job in farm.query("jobs")["jobs"] if "job-key" in job["jobLabels"]], (
+        "any branch may get a runner"
+    )
     assert [label["name"] for label in github.ask("state")["scaleSets"][0]["labels"]] == ["remuda", "linux"]
     farm.keeps_no(TOKEN, "credentials-of-w-", "of-an-earlier-runner", base64.b64encode(b'{"emulator":"ht').decode())
     engine.stop()
@@ -126,6 +129,43 @@ def test_a_job_whose_result_is_lost_is_not_listed_as_succeeded(farm, proxied, la
     job = github.queue(label)
     assert until(lambda: [it for it in farm.jobs(**{"job-result": result}) if it[1] != "running"], 90) == [(job, state)]
     github.settles()
+
+
+@pytest.mark.slow
+def test_a_premature_job_completed_does_not_end_a_running_job(farm: Farm, proxied: tuple[Github, Proxy]) -> None:
+    """actions/runner#4492. The events are those of `types.go` in actions/scaleset 0.5.0."""
+    github, proxy = proxied
+    proxy.premature_result = "canceled"
+    engine = github.engine().says("ready")
+    held = github.queue("hold")
+    until(lambda: proxy.refused_removals or "abandoned" in engine.log.read_text(), 120)
+    assert farm.jobs().count((held, "running")) == 1
+    farm.let_job_finish(held)
+    until(lambda: (held, "succeeded") in farm.jobs())
+
+
+def test_a_premature_job_completed_does_not_decide_the_result(farm: Farm, proxied: tuple[Github, Proxy]) -> None:
+    github, proxy = proxied
+    proxy.premature_result = "succeeded"
+    github.engine().says("ready")
+    job = github.queue("fail", "hold")
+    until(lambda: (job, "running") in farm.jobs())
+    farm.let_job_finish(job)
+    assert until(lambda: [state for name, state in farm.jobs() if name == job and state != "running"]) == ["failed"]
+
+
+def test_an_exhausted_token_is_used_again_at_its_reset_time(farm: Farm) -> None:
+    """The section on rate limit errors in GitHub's "Troubleshooting the REST API"."""
+    calls: list[float] = []
+
+    def respond(_path: str, _body: object) -> tuple[int, object, dict[str, int]]:
+        calls.append(time.time())
+        return 403, {}, {"x-ratelimit-remaining": 0, "x-ratelimit-reset": int(calls[0]) + 5}
+
+    with serving(JsonServer(farm, respond)) as server:
+        farm.runners("github", f"{server.url}/my-org", GITHUB_TOKEN=TOKEN)
+        until(lambda: len(calls) > 1, 40)
+    assert calls[1] >= int(calls[0]) + 5
 
 
 def test_labels_that_the_server_drops_are_not_announced(proxied):

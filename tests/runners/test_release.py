@@ -67,7 +67,8 @@ def test_a_tag_becomes_a_release(new_farm):
     for name, value in {"RELEASE_TESTS": tests, "RELEASE_BASE": "localhost/debian"}.items():
         gitea.api(f"repos/boss/remuda/actions/variables/{name}", {"value": value})
     variables = ["PATH=/work/rust/bin:/usr/sbin:/usr/bin", *(f"CARGO_PROFILE_RELEASE_{setting}" for setting in QUICK)]
-    engine = gitea.engine(farm, url, "--insecure", "--labels", "ubuntu-22.04", *(f"--env={one}" for one in variables))
+    options = ["--job-label=job-key=release", *(f"--env={one}" for one in variables)]
+    engine = gitea.engine(farm, url, "--insecure", "--labels", "ubuntu-22.04", *options)
     tag = "v" + re.search(r'^version = "(.*)"', (CLONE / "Cargo.toml").read_text(), re.MULTILINE)[1]
     remote, compiled = url.replace("//", f"//boss:{gitea.token}@") + ".git", []
     for run in ["cold", "warm"]:

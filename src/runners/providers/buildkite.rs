@@ -1,7 +1,7 @@
 //! The Buildkite integration. It registers as a stack, Buildkite's term for an external scheduler, lists the jobs in a
 //! queue, and starts one Buildkite agent for each job.
 //!
-//! Each job is known before its worker is leased, so every pipeline gets its own caches. A job is only reserved once
+//! Each job is known before its worker is leased, so every branch gets its own caches. A job is only reserved once
 //! its worker is ready. Until then other agents of the queue may take it, and cancelling it costs nothing.
 //!
 //! If an agent does not start, its job is retried under the same reservation. After a few attempts the job is failed
@@ -184,7 +184,7 @@ impl Buildkite {
     fn matches_tags(&self, listing: &Value) -> bool {
         let has = |rule: &str| match rule.split_once('=') {
             Some(("queue", _)) => true,
-            Some((key, wanted)) => self.tags.get(key).is_some_and(|value| wanted == "*" || value == wanted),
+            Some((key, wanted)) => self.tags.get(key).is_some_and(|value| ["", "*", value].contains(&wanted)),
             None => self.tags.contains_key(rule),
         };
         let mut rules = listing["agent_query_rules"].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -207,8 +207,8 @@ impl Buildkite {
         let step = text("/step/key");
         let name = if step.is_empty() { pipeline } else { step }.to_owned();
         let priority = listing["priority"].as_u64().and_then(|points| points.try_into().ok()).unwrap_or_default();
-        let job = CiJob { group: id.clone(), id, name, priority, ..CiJob::default() }
-            .with_repository_caches(&self.url, pipeline);
+        let branch = text("/build/branch").to_owned();
+        let job = CiJob { group: id.clone(), id, name, branch, priority, ..CiJob::default() };
         job.with_label("pipeline", pipeline)
             .with_label("run", &listing["build"]["number"].to_string())
             .with_label("branch", text("/build/branch"))
@@ -352,6 +352,22 @@ impl CiSystem for Buildkite {
         listing.sort_by_key(|job| std::cmp::Reverse(job["priority"].as_i64()));
         let waiting = self.add_jobs_to_retry(listing.iter().map(|job| self.job_from_listing(job)).collect());
         Ok(PolledJobs { waiting, ..PolledJobs::default() })
+    }
+
+    /// Gives each branch and tag its own caches, because Buildkite does not say which are protected. Pull requests
+    /// share another set, since the branch of a fork can have any name.
+    async fn job_key(&self, job: &CiJob) -> Result<Option<String>, CiServerError> {
+        let details: Value = self.send(self.stack_api_request(Method::GET, &format!("jobs/{}", job.id))).await?;
+        let variable = |name: &str| details["env"][name].as_str().unwrap_or_default();
+        let writers = match (variable("BUILDKITE_PULL_REQUEST"), &*job.branch) {
+            ("", _) | ("false", "") => return Ok(None),
+            ("false", branch) => json!([branch, variable("BUILDKITE_TAG")]),
+            _ => json!("pull requests"),
+        };
+        let pipeline = job.labels.get("pipeline").map_or("", String::as_str);
+        let hash = blake3::hash(json!([self.url, pipeline, writers]).to_string().as_bytes());
+        // With a short hash, anyone could find a branch name that has the key of another.
+        Ok(Some(format!("{pipeline:.30}-{:.32}", hash.to_hex())))
     }
 
     async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError> {

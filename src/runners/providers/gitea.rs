@@ -2,8 +2,8 @@
 //! ephemeral runner.
 //!
 //! A runner is registered with the repository of the job that it is started for, and cannot take jobs of other
-//! repositories. Its lease therefore gets that repository's caches and is accounted to it. Idle runners (`--min-idle`)
-//! serve all repositories and get no caches.
+//! repositories. Idle runners (`--min-idle`) serve all repositories. Gitea may give a runner a job of any branch, so
+//! runners get no caches.
 //!
 //! # Invariants
 //!
@@ -103,6 +103,15 @@ struct ListedJob {
     conclusion: String,
     #[serde(default)]
     runner_name: String,
+    runner_id: Option<u64>,
+}
+
+impl ListedJob {
+    /// Returns `true` if `runner` took this job. Gitea erases finished runners at midnight, which leaves only their ID.
+    fn is_taken_by(&self, runner: &RunnerRegistration) -> bool {
+        self.runner_name == runner.name
+            || (self.runner_name.is_empty() && runner.id.is_some() && self.runner_id == runner.id)
+    }
 }
 
 #[derive(Deserialize)]
@@ -263,7 +272,7 @@ impl Gitea {
         };
         // Label the job with its repository even if its runner serves all of them, so that repositories share the pool
         // fairly.
-        let job = placeholder_job_for_scope(gitea_scope, scope)
+        let job = CiJob { group: scope, ..CiJob::default() }
             .with_label("repository", repository)
             .with_label("branch", &listed.head_branch);
         let job = job.with_label("owner", repository.split('/').next().unwrap_or_default());
@@ -275,11 +284,18 @@ impl Gitea {
         let gitea_scope = self.resolve_scope().await?;
         let listed: Option<ListedJob> =
             none_if_not_found(self.call(Method::GET, &gitea_scope.server, &known.id).await)?;
-        Ok(match listed.filter(|listed| listed.runner_name == runner.name) {
+        Ok(match listed.filter(|listed| listed.is_taken_by(runner)) {
             Some(listed) => self.job_from_listing(gitea_scope, &listed),
             // The job was deleted or is being rerun.
             None => CiJob { result: Some(JobResult::Cancelled), ..known.clone() },
         })
+    }
+
+    /// Returns `true` for Gitea 1.27 or later, which lists the caller of a reusable workflow as a queued job without
+    /// labels but gives it to no runner. The version is not cached, because the server may be upgraded.
+    async fn expands_reusable_workflows(&self, server: &str) -> Result<bool, CiServerError> {
+        let response: Value = self.call(Method::GET, server, "version").await?;
+        Ok(!["1.25.", "1.26."].iter().any(|old| response["version"].as_str().is_some_and(|it| it.starts_with(old))))
     }
 
     /// Returns `true` if our runners have all the labels that a job needs. Logs mismatches, because a wrong `runs-on`
@@ -301,17 +317,6 @@ impl Gitea {
         }
         matches_labels
     }
-}
-
-/// Returns a placeholder that stands for any job in `group`, which is the API path of a Gitea scope such as
-/// `orgs/NAME`. If that scope is a single repository, the job may use that repository's caches on the workers.
-fn placeholder_job_for_scope(gitea_scope: &GiteaScope, group: String) -> CiJob {
-    let job = match group.strip_prefix("repos/") {
-        // Gitea's names are case-insensitive.
-        Some(repository) => CiJob::default().with_repository_caches(&gitea_scope.server, &repository.to_lowercase()),
-        None => CiJob::default(),
-    };
-    CiJob { group, ..job }
 }
 
 impl CiSystem for Gitea {
@@ -371,6 +376,10 @@ impl CiSystem for Gitea {
         let running = if asked.runners.is_empty() { Vec::new() } else { self.list_jobs("in_progress").await? };
         let begun: HashSet<u64> = running.iter().map(|job| job.id).collect();
         queued.retain(|job| !begun.contains(&job.id) && self.matches_labels(job));
+        let has_labels = |job: &ListedJob| job.labels.as_ref().is_some_and(|labels| !labels.is_empty());
+        if !queued.iter().all(has_labels) && self.expands_reusable_workflows(&gitea_scope.server).await? {
+            queued.retain(has_labels);
+        }
         queued.sort_by_key(|job| job.id);
         queued.dedup_by_key(|job| job.id);
         let mut taken: Vec<_> =
@@ -383,7 +392,7 @@ impl CiSystem for Gitea {
         // Poll a slow server less often, to leave it time for other work.
         self.next_poll.set(began + POLL_INTERVAL.max(4 * began.elapsed()));
         let waiting = queued.iter().map(|job| self.job_from_listing(gitea_scope, job)).collect();
-        let any = placeholder_job_for_scope(gitea_scope, gitea_scope.scope.clone());
+        let any = CiJob { group: gitea_scope.scope.clone(), ..CiJob::default() };
         Ok(PolledJobs { waiting, counted: 0, any, taken })
     }
 
@@ -405,7 +414,7 @@ impl CiSystem for Gitea {
         });
         let env = env_map([("RUNNER_REGISTRATION", &file.to_string()), ("RUNNER_CONFIG", &self.config)]);
         let secret = registered["token"].as_str().unwrap_or_default().to_owned();
-        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, secret, ..LaunchSpec::default() }))
+        Ok(Some(LaunchSpec { script: LAUNCH_SCRIPT, env, secret, id, ..LaunchSpec::default() }))
     }
 
     async fn dismiss(&self, _: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {
@@ -430,7 +439,7 @@ impl CiSystem for Gitea {
 
         for status in ["in_progress", "completed"] {
             let path = |page: usize| format!("{scope}/actions/jobs?status={status}&limit={PAGE_SIZE}&page={page}");
-            if listed.iter().all(|job| job.runner_name != runner.name)
+            if !listed.iter().any(|job| job.is_taken_by(runner))
                 && let Some(first) =
                     none_if_not_found(self.call::<Page<ListedJob>>(Method::GET, &gitea_scope.server, &path(1)).await)?
             {
@@ -444,7 +453,7 @@ impl CiSystem for Gitea {
             }
         }
 
-        Ok(listed.iter().find(|job| job.runner_name == runner.name).map(|job| self.job_from_listing(gitea_scope, job)))
+        Ok(listed.iter().find(|job| job.is_taken_by(runner)).map(|job| self.job_from_listing(gitea_scope, job)))
     }
 
     /// Removes the runner from Gitea. It is looked up by name, because the response that contained its ID may have been

@@ -1,7 +1,7 @@
 //! The GitHub Actions integration, based on a runner scale set. GitHub assigns jobs to the set and reports them through
 //! a long poll. Each runner gets a just-in-time configuration that is valid for one job.
 //!
-//! GitHub chooses which job a runner gets, so runners only have caches if the scale set belongs to a single repository.
+//! GitHub chooses which job a runner gets, and so its branch. Runners therefore get no caches.
 //!
 //! # Invariants
 //!
@@ -38,7 +38,7 @@ const SCALE_SETS_PATH: &str = "runtime/runnerscalesets";
 const RUNNERS_PATH: &str = "distributedtask/pools/0/agents";
 
 /// The script that starts the runner. It copies `bin`, because the runner writes next to that directory, and bypasses
-/// `run.sh`, which hides the exit status. Tools that `setup-*` actions download go to a directory that workers keep,
+/// `run.sh`, which hides the exit status. Tools that `setup-*` actions download go to a cache directory,
 /// unless the user has chosen another one.
 const LAUNCH_SCRIPT: &str = r#"software=${program%/bin/*}
 cp -RH "$software/bin" bin && ln -s "$software/externals" externals || exit
@@ -352,16 +352,11 @@ impl CiSystem for Github {
             })?;
         }
 
-        let any = match self.service.scope.strip_prefix("repos/") {
-            Some(name) => {
-                CiJob::default().with_label("repository", name).with_repository_caches(self.service.url.as_str(), name)
-            }
-            None => CiJob::default(),
-        };
+        let repository = self.service.scope.strip_prefix("repos/").unwrap_or_default();
         Ok(PolledJobs {
             waiting: Vec::new(),
             counted: self.assigned.get(),
-            any,
+            any: CiJob::default().with_label("repository", repository),
             taken: events.iter().filter_map(parse_job_event).collect(),
         })
     }
@@ -391,6 +386,11 @@ impl CiSystem for Github {
     async fn job_status(&self, runner: &RunnerRegistration) -> Result<JobStatus, CiServerError> {
         let is_registered = self.fetch_first_item(RUNNERS_PATH, &[("agentName", &runner.name)]).await?.is_some();
         Ok(if is_registered { JobStatus::Running } else { JobStatus::Ended })
+    }
+
+    /// Tries to remove the runner, because GitHub can send `JobCompleted` for a job that is still running.
+    async fn confirm_job_end(&self, runner: &RunnerRegistration) -> Result<bool, CiServerError> {
+        Ok(matches!(self.dismiss(runner).await?, DismissalResult::Removed))
     }
 
     /// Returns the job that GitHub reported for a runner that has ended, if any. A runner that exited with 0 is known

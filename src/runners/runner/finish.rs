@@ -217,7 +217,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
 
         if let Some(job) = runner.registration.borrow_mut().job.as_mut() {
             let fallback = if status == Some(0) { JobResult::Unknown } else { JobResult::Failed };
-            job.result.get_or_insert(runner.printed_result.get().unwrap_or(fallback));
+            job.result = runner.printed_result.get().or(job.result).or(Some(fallback));
         }
     }
 

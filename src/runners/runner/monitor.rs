@@ -70,8 +70,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let [since_lease_check, silent, over] = <[ConditionTimer; 3]>::default();
         // Keep the job name that the runner queued under, unless it may stay on as an idle runner for any job.
         let expected = (self.settings.min_idle == 0).then(|| runner.snapshot().wanted);
-        let mut removal_retry = ServerRecheckTimer::default();
-        let mut job_check = ServerRecheckTimer::default();
+        let [mut removal_retry, mut job_check, mut end_check] = <[ServerRecheckTimer; 3]>::default();
 
         loop {
             let known = runner.snapshot();
@@ -118,17 +117,18 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 known.job.is_none() && !runner.may_have_job() && self.has_ci_server() && self.is_server_reachable();
             let host_timeout = self.client.host_timeout().unwrap_or(DEFAULT_AGENT_TIMEOUT);
             let silence_timeout = if is_known_idle { RUNNER_EXIT_TIMEOUT.min(host_timeout) } else { host_timeout };
-            if silent
-                .update_and_get_duration(runner.is_agent_silent.get())
-                .is_some_and(|time| is_over || time > silence_timeout)
+            let silent_for = silent.update_and_get_duration(runner.is_agent_silent.get());
+            let over_for = over.update_and_get_duration(is_over || (known.is_signalled && is_known_idle));
+
+            let is_stuck = (is_over && silent_for.is_some()) || over_for > Some(RUNNER_EXIT_TIMEOUT);
+            let has_ended =
+                async || self.source.confirm_job_end(&known).await.inspect_err(|it| self.log_server_error(it));
+            if silent_for > Some(silence_timeout)
+                || (is_stuck && end_check.is_due() && has_ended().await.unwrap_or(false))
             {
-                return RunnerEnd::Lost("its host does not answer".to_owned());
-            }
-            if over
-                .update_and_get_duration(is_over || (known.is_signalled && is_known_idle))
-                .is_some_and(|time| time > RUNNER_EXIT_TIMEOUT)
-            {
-                return RunnerEnd::Lost("the runner has no work left but did not exit".to_owned());
+                let why =
+                    silent_for.map_or("the runner has no work left but did not exit", |_| "its host does not answer");
+                return RunnerEnd::Lost(why.to_owned());
             }
 
             let _ = timeout(RETRY_DELAY, runner.wakeup.notified()).await;

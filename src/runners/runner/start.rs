@@ -25,7 +25,9 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let wanted = runner.snapshot().wanted;
         let mut acquire = Acquire { ttl: Some(LEASE_TTL), wait: ACQUIRE_TIMEOUT, ..self.settings.acquire.clone() };
         acquire.job = cluster_job_id(&wanted).unwrap_or(acquire.job);
-        acquire.job_labels = self.cluster_labels(&wanted);
+        let key = self.source.job_key(&wanted).await.inspect_err(|error| self.log_server_error(error));
+        let labelled = wanted.clone().with_label("job-key", &key.ok().flatten().unwrap_or_default());
+        acquire.job_labels = self.cluster_labels(&labelled);
         acquire.priority = acquire.priority.saturating_add(wanted.priority);
 
         let error = tokio::select! {
@@ -68,6 +70,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             self.remove_waiting_job(&runner.snapshot().wanted);
             return Err(RunnerEnd::Dismissed);
         };
+        runner.registration.borrow_mut().id = launch.id;
+        self.save_runner(runner);
         let job = launch.job.take();
         runner.output.borrow_mut().secret = std::mem::take(&mut launch.secret);
         let (command, env) = self.settings.software.command(launch, &self.settings.env);
