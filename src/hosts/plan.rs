@@ -91,8 +91,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Drains the hosts that cannot run jobs. An unreachable host is not kept for the job results that it stores,
-    /// because nobody could read them.
+    /// Drains the hosts that cannot run jobs. Job results are given up only with a machine that is gone, because a
+    /// silent agent may come back.
     fn drain_faulty_hosts(&mut self, lost: &BTreeSet<&str>) {
         let hosts = &self.pool.hosts;
         let running = || hosts.iter().filter(|host| host.state() == State::Running);
@@ -104,9 +104,11 @@ impl<'a> Planner<'a> {
             let silent_for = duration(host.silent_for);
             let has_failed_for_long = host.failing && duration(host.idle_for) >= Some(self.boot_timeout());
             if lost.contains(host.name.as_str()) && silent_for >= Some(MIN_SILENCE.min(self.boot_timeout())) {
-                self.drain_discarding_results(host, "its machine has stopped or no longer exists");
-            } else if silent_for >= Some(silence_timeout) {
-                self.drain_discarding_results(host, "its agent is silent");
+                let reason = "its machine has stopped or no longer exists".to_owned();
+                self.drained.insert(&host.name);
+                self.drains.push(Drain { host: host.name.clone(), reason, keep_results: false, machine_gone: false });
+            } else if silent_for >= Some(silence_timeout) && !has_results(host) {
+                self.drain(host, "its agent is silent");
             } else if host.worn_out && !awaits_inspection(host) {
                 self.drain(host, "none of its workers can return to service");
             } else if has_failed_for_long && !awaits_inspection(host) {
@@ -140,9 +142,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Drains hosts so that `wanted` new ones, which waiting jobs need, fit within the pool's `hosts.max`. A host may
-    /// be drained if it is unused, has fewer than `workers_per_host` usable workers, or is only kept for its job
-    /// results.
+    /// Drains hosts so that `wanted` new ones, which waiting jobs need, fit within the pool's `hosts.max`.
     fn make_room(&mut self, wanted: usize, workers_per_host: u32) {
         let occupants = self.pool.hosts.iter().filter(|host| !self.is_about_to_go(host));
         let (mut replaceable, fixed): (Vec<&Host>, Vec<&Host>) =
@@ -152,17 +152,11 @@ impl<'a> Planner<'a> {
             return;
         }
 
-        // A busy host frees its place only later. Otherwise results go last, starting with those that expire first.
-        let kept_for = |host: &Host| duration(host.results_kept_for).max(duration(host.inspection_kept_for));
-        replaceable.sort_by_key(|host| (host.workers.unwrap_or_default().busy, kept_for(host)));
+        // A busy host frees its place only later. Otherwise the files of a broken worker go last.
+        replaceable.sort_by_key(|host| (host.workers.unwrap_or_default().busy, duration(host.inspection_kept_for)));
         replaceable.truncate((replaceable.len() + wanted).saturating_sub(places));
         for host in replaceable {
-            let reason = "waiting jobs need its place";
-            if host.state() == State::Draining {
-                self.drain_discarding_results(host, reason);
-            } else {
-                self.drain(host, reason);
-            }
+            self.drain(host, "waiting jobs need its place");
         }
     }
 
@@ -176,10 +170,10 @@ impl<'a> Planner<'a> {
         has_failed_to_start(host) || (self.is_leaving(host) && !is_kept)
     }
 
-    /// Returns `true` if `host` may be removed to make room for a new host: it is unused, has fewer usable workers than
-    /// a new host, or is only being kept for its job results.
+    /// Returns `true` if `host` may be removed to make room for a new host: it has no unread results, and is
+    /// unused or has fewer usable workers than a new host.
     fn is_replaceable(&self, host: &Host, workers_per_host: u32) -> bool {
-        if host.held || host.awaits_checks || self.drained.contains(host.name.as_str()) {
+        if host.held || host.awaits_checks || has_results(host) || self.is_leaving(host) {
             return false;
         }
 
@@ -187,16 +181,8 @@ impl<'a> Planner<'a> {
         let is_depleted =
             host.planned_workers.saturating_sub(host.spent_workers.max(workers.retired)) < workers_per_host;
         let is_unused = duration(host.idle_for) >= duration(self.settings.idle_timeout).min(Some(self.boot_timeout()));
-        let may_be_restarting = host.silent_for.is_some() || (host.failing && workers.maintenance == 0);
-        let may_serve_later = workers.busy + workers.cleaning > 0 || may_be_restarting;
-        match host.state() {
-            // A drain would cost the results. If the host does not recover in time, it is drained as faulty.
-            State::Running if has_results(host) && may_serve_later => false,
-            // With several jobs on the host, a drain would leave workers unused until the longest one has finished.
-            State::Running => is_unused || (is_depleted && workers.busy + workers.cleaning <= 1),
-            State::Draining => has_results(host) && workers.busy == 0,
-            _ => false,
-        }
+        // With several jobs on the host, a drain would leave workers unused until the longest one has finished.
+        host.state() == State::Running && (is_unused || (is_depleted && workers.busy + workers.cleaning <= 1))
     }
 
     /// Returns how many new hosts may be started now. Normally there is no limit. After a host has failed to start, new
@@ -242,16 +228,6 @@ impl<'a> Planner<'a> {
             host: host.name.clone(),
             reason: reason.to_owned(),
             keep_results: true,
-            machine_gone: false,
-        });
-    }
-
-    fn drain_discarding_results(&mut self, host: &'a Host, reason: &str) {
-        self.drained.insert(&host.name);
-        self.drains.push(Drain {
-            host: host.name.clone(),
-            reason: reason.to_owned(),
-            keep_results: false,
             machine_gone: false,
         });
     }

@@ -150,39 +150,37 @@ fn after_a_failure_hosts_start_one_at_a_time_with_growing_delays() {
 }
 
 #[test]
-fn results_give_way_only_to_waiting_jobs_that_would_get_their_place() {
-    let keeping = |name, time| Host { results_kept_for: seconds(time), ..host(name, State::Draining) };
-    let full = |missing| pool([busy("a"), busy("b"), busy("c"), keeping("new", 90), keeping("old", 9)], missing);
-    assert_eq!(decide(&full(1)), (0, vec!["old"]));
-    assert_eq!(decide(&full(9)), (0, vec!["old", "new"]));
-    assert_eq!(decide(&with_min_idle(4, full(0))), (0, vec![]));
-
-    let mut freed_soon = full(1);
-    freed_soon.hosts[0] = host("a", State::Deleting);
-    assert_eq!(decide(&freed_soon), (0, vec![]));
-
-    let mut lowered = full(1);
-    lowered.settings.as_mut().unwrap().max = 3;
-    assert_eq!(decide(&lowered), (0, vec![]));
+fn a_host_with_unread_results_keeps_its_place() {
+    let with_workers = |workers| Host { workers: Some(workers), spent_workers: 1, ..busy("a") };
+    let none = WorkerCounts::default();
+    for host in [
+        host("a", State::Draining),
+        idle("a", TIMEOUT),
+        silent("a", TIMEOUT),
+        with_workers(WorkerCounts { busy: 1, ..none }),
+        with_workers(WorkerCounts { available: 1, ..none }),
+        Host { failing: true, ..with_workers(WorkerCounts { maintenance: WORKERS, ..none }) },
+    ] {
+        let host = Host { results_kept_for: seconds(90), ..host };
+        assert_eq!(
+            decide(&pool([host.clone(), busy("b"), busy("c"), busy("d"), busy("e")], 1)),
+            (0, vec![]),
+            "{host:?}"
+        );
+    }
 }
 
 #[test]
-fn results_do_not_give_way_while_their_host_may_still_run_the_waiting_jobs() {
-    let is_drained = |host: Host, workers| {
-        let host = Host { results_kept_for: seconds(90), spent_workers: 1, workers: Some(workers), ..host };
-        decide(&pool([host, busy("b"), busy("c"), busy("d"), busy("e")], 1)).1 == ["a"]
+fn results_are_given_up_only_with_their_machine() {
+    let keeps_results = |host: Host, lost: &[&str]| {
+        let pool = pool([Host { results_kept_for: seconds(90), ..host }], 1);
+        let plan = plan(&pool, WORKERS, &BTreeMap::new(), &lost.iter().copied().collect());
+        plan.drain.iter().all(|drain| drain.keep_results)
     };
-    let failing = |time| Host { failing: true, ..idle("a", time) };
-    let none = WorkerCounts::default();
-
-    assert!(!is_drained(busy("a"), WorkerCounts { busy: 1, ..none }));
-    assert!(!is_drained(busy("a"), WorkerCounts { cleaning: 1, ..none }));
-    assert!(!is_drained(silent("a", 1), WorkerCounts { lost: 1, ..none }));
-    assert!(!is_drained(failing(TIMEOUT - 1), WorkerCounts { retired: WORKERS, ..none }));
-
-    assert!(is_drained(failing(TIMEOUT), WorkerCounts { retired: WORKERS, ..none }));
-    assert!(is_drained(failing(0), WorkerCounts { maintenance: WORKERS, ..none }));
-    assert!(is_drained(idle("a", 0), WorkerCounts { available: 1, ..none }));
+    assert!(keeps_results(Host { worn_out: true, ..busy("a") }, &[]));
+    assert!(keeps_results(Host { failing: true, ..idle("a", TIMEOUT) }, &[]));
+    assert!(keeps_results(silent("a", 9 * TIMEOUT), &[]));
+    assert!(!keeps_results(silent("a", TIMEOUT), &["a"]));
 }
 
 #[test]

@@ -81,12 +81,12 @@ fn an_unread_result_keeps_an_idle_spent_or_unhealthy_host() {
 }
 
 #[test]
-fn an_unread_result_expires_and_keeps_no_job_waiting() {
+fn a_job_waits_for_the_place_of_an_unread_result_until_that_expires() {
     let detached = |at| Job { read_after: Some(24 * HOUR), ..Job::new(at, MINUTE) };
     let mut scenario = Scenario::new(1, [detached(0), detached(10 * MINUTE)]);
     scenario.spec.reuse.max_uses = Some(1);
     scenario.spec.hosts.keep_results = Millis::hours(1);
-    assert!(last_wait(&scenario) < scenario.boot_time + MINUTE);
+    assert!((50 * MINUTE..HOUR + 2 * scenario.boot_time).contains(&last_wait(&scenario)));
 }
 
 #[test]

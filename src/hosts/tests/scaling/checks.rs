@@ -69,7 +69,6 @@ pub(crate) struct Checker {
     last_progress_at: u64,
     last_right_size_at: u64,
     last_full_reserve_at: u64,
-    last_blocked_at: Option<u64>,
     last_activity_at: u64,
 }
 
@@ -167,13 +166,8 @@ impl Checker {
     }
 
     fn check_results(&mut self, world: &World<'_>) -> Result<(), Violation> {
-        let World { scenario, cluster, cloud, jobs, .. } = world;
+        let World { cluster, cloud, .. } = world;
         let now = cluster.now;
-        let wanted: u32 = jobs.waiting.iter().map(|job| scenario.jobs[*job].workers).sum();
-        let hosts = cluster.state.hosts_of(&cluster.pool).count() + wanted.div_ceil(scenario.workers_per_host) as usize;
-        if wanted > 0 && hosts > scenario.spec.hosts.max as usize {
-            self.last_blocked_at = Some(now);
-        }
 
         self.kept_result_at.retain(|_, at| now < *at + REACTION_TIME);
         for (name, machine) in cloud.machines.iter().filter(|(_, machine)| machine.is_responsive()) {
@@ -188,7 +182,7 @@ impl Checker {
             // A result is lost as soon as its host is given up, however long the deletion takes.
             let (_, host) = cluster.state.hosts_of(&cluster.pool).find(|(host, _)| ***host == **name).unzip();
             if host.is_some_and(|host| host.state == HostState::Deleting && host.since == cluster.state.log_time()) {
-                require(self.last_blocked_at.is_some_and(|at| now <= at + MINUTE), Violation::ResultDeleted)?;
+                return Err(Violation::ResultDeleted);
             }
         }
         Ok(())
@@ -224,7 +218,10 @@ impl Checker {
 
     fn check_progress(&mut self, world: &World<'_>, is_recovering: bool) -> Result<(), Violation> {
         let now = world.cluster.now;
-        if is_recovering || world.jobs.waiting.is_empty() || !world.jobs.running.is_empty() {
+        let is_full =
+            world.cluster.state.hosts_of(&world.cluster.pool).count() >= world.scenario.spec.hosts.max as usize;
+        let awaits_reader = is_full && !self.kept_result_at.is_empty();
+        if is_recovering || awaits_reader || world.jobs.waiting.is_empty() || !world.jobs.running.is_empty() {
             self.last_progress_at = now;
         }
         // After a failure, one host has to start before the others.

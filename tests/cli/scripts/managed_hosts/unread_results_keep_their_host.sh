@@ -16,12 +16,12 @@ configure hosts.idle_timeout=10m; remuda fetch soak; cat report
 configure hosts.idle_timeout=1s; settled 0; remuda logs soak 2>&1 | head -n 1
 #> error: the output and files of soak were deleted with its host {}
 
-## a spent host waits for the reader, but not while a job needs its place
+## a spent host waits for the reader, even while a job needs its place
 configure hosts.max=1 max_uses=1; start_controller a; detach first; keeps_result DRAINING
-detach second; remuda fetch first 2>&1 | head -n 1
-#> error: the output and files of first were deleted with its host {}
-remuda events --pool $POOL -o jsonl 2> /dev/null | grep -o 'waiting jobs need its place[^"]*' | sort -u
-#> waiting jobs need its place; unread results deleted: 1
+detach second & waiter=$!
+when "hosts '.shortages[].workers' | grep 1"; swept a; remuda fetch first
+#> report
+wait $waiter; rm report
 
 # The agent has no worker left, but must come back after losing its session.
 keeps_result DRAINING; agent=$(pgrep -P $(cat $CLOUD/machines/*/pid) remuda)
