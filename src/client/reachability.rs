@@ -19,6 +19,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use remuda_wire::execution_endpoint::ExecutionEndpoint;
+use remuda_wire::reasons;
 use remuda_wire::v1::worker::State;
 use remuda_wire::v1::{self};
 use tonic::Code;
@@ -139,6 +140,41 @@ impl Client {
         }
     }
 
+    /// Replaces a lease with one on another host, after [`Client::prepare_root`] has failed with `error`. `acquire` is
+    /// the lease's request, and `failed` collects the leases of this job that have failed so far.
+    ///
+    /// Returns `None` if the error is not the host's fault, five hosts have been replaced, or no other host has a
+    /// worker within `acquire.wait`. The caller must then return the worker. The new lease is not renewed by itself.
+    pub async fn move_after_failed_pull(
+        &self,
+        acquire: &Acquire,
+        key: &LeaseKey,
+        error: &Error,
+        failed: &mut Vec<v1::Lease>,
+    ) -> Option<(LeaseKey, v1::Lease)> {
+        let depends_on_host = error.is(reasons::IMAGE_PULL_FAILED.name) || error.is(reasons::IMAGE_TOO_LARGE.name);
+        if !depends_on_host || failed.len() >= limits::MAX_WORKER_REPLACEMENTS {
+            return None;
+        }
+        let held = self.lease(&key.worker).await.ok().filter(|held| held.epoch == key.epoch)?;
+        failed.push(held.clone());
+        let hosts: Vec<&str> = failed.iter().filter_map(|it| Some(&**it.worker_labels.get("host")?)).collect();
+        let request = Acquire { job: key.job.clone(), ..replacing(acquire, &held) };
+        let request = self.excluding(&request, failed, &hosts).await?;
+        (self.warn)(&format!("{}; moving the job from {} to another host", error.message(), key.worker));
+
+        // Two jobs that kept their workers could wait for each other, but only a live lease passes on a unique job id.
+        if !held.unique_job_id {
+            self.return_unused(key).await.ok()?;
+        }
+        let granted = self.acquire_preferring_reachable(&request, 1, |_| ()).await.ok()?.pop();
+        if held.unique_job_id {
+            // If this fails, the lease expires.
+            let _ = tokio::time::timeout(limits::RETURN_TIMEOUT, self.return_unused(key)).await;
+        }
+        granted
+    }
+
     fn warn_of_replacement(&self, key: &LeaseKey) {
         let agent = ExecutionEndpoint::parse(&key.execution_endpoint);
         let address = agent.map(|agent| describe_location(&agent.address)).unwrap_or_default();
@@ -204,7 +240,11 @@ impl Client {
     ///
     /// A selector cannot distinguish hosts that share a name, so the request names one specific worker of such a host.
     async fn on_other_hosts(&self, acquire: &Acquire, failed: &[v1::Lease]) -> Option<Acquire> {
-        let hosts: Vec<_> = failed.iter().filter_map(remote_host).collect();
+        self.excluding(acquire, failed, &failed.iter().filter_map(remote_host).collect::<Vec<_>>()).await
+    }
+
+    /// Implements [`Self::on_other_hosts`], given the names of the failed hosts.
+    async fn excluding(&self, acquire: &Acquire, failed: &[v1::Lease], hosts: &[&str]) -> Option<Acquire> {
         if hosts.is_empty() || acquire.pool.contains("/workers/") {
             return None;
         }

@@ -46,7 +46,6 @@ use crate::commands::remote::lease_terms::LeaseTerms;
 use crate::commands::remote::program_name;
 use crate::commands::remote::relayed_signals::RelayedSignals;
 use crate::commands::remote::worker_return::{CleaningWaitMode, return_worker};
-use crate::commands::root::prepare_roots_or_return;
 use crate::commands::worker::user_at_host;
 use crate::error::{EXIT_AUTH, Failure};
 use crate::os::is_in_foreground;
@@ -99,12 +98,10 @@ async fn acquire_run_and_return(context: &Context, args: AcquireArgs) -> Result<
     let mut signals = TerminationSignals::new()?;
     let acquired = async {
         let wait = waiting::wait_timeout(args.wait, DEFAULT_WAIT_TIMEOUT);
-        let root = args.wanted.root.options()?;
         let mut request =
             build_acquire_request(client, &args.wanted, program_name(&args.command), wait, args.ttl).await?;
         request.job_labels.insert(remuda_wire::LOCAL_COMMAND_LABEL.to_owned(), "true".to_owned());
-        let held = acquire_without_renewal(client, &request, args.count, &args.wanted).await?;
-        prepare_roots_or_return(client, &held, &root).await.map(|()| held)
+        acquire_without_renewal(client, &request, args.count, &args.wanted).await
     };
     let held = tokio::select! {
         held = acquired => held?,

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use remuda_client::execution::RootOptions;
 use remuda_client::{Acquire, Client, Error, LeaseKey, Outcome, WorkerId};
 use remuda_daemon::files;
 use remuda_wire::v1::{self, AcquireWorkerResponse, GetLeaseResponse, RenewLeasesResponse};
@@ -72,9 +73,7 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
         active_leases::check_file_is_free(&client, file, None).await?;
     }
 
-    let root = args.wanted.root.options()?;
     let held = acquire_without_renewal(&client, &request, 1, &args.wanted).await?;
-    prepare_roots_or_return(&client, &held, &root).await?;
     let Some((key, granted)) = held.into_iter().next() else {
         return Err(Failure::other("the cluster's response contains neither a lease nor an error"));
     };
@@ -143,7 +142,8 @@ async fn store_lease(client: &Client, file: Option<&Path>, key: &LeaseKey) -> Re
     lease_file::write(Some(file), key)
 }
 
-/// Acquires `count` workers, preferring those whose agents respond. The leases are not renewed in the background.
+/// Acquires `count` workers, preferring those whose agents respond, and prepares their roots. The leases are not
+/// renewed in the background.
 pub(crate) async fn acquire_without_renewal(
     client: &Client,
     request: &Acquire,
@@ -155,10 +155,21 @@ pub(crate) async fn acquire_without_renewal(
             "remuda: the agent of {worker} does not answer: returning this worker and acquiring another"
         ));
     };
-    acquire_under_free_name(client, request, count, wanted, async |asked| {
-        client.acquire_preferring_reachable(asked, count, report_unresponsive).await
-    })
-    .await
+    let root = wanted.root.options()?;
+    let acquire = async |asked: &_| client.acquire_preferring_reachable(asked, count, report_unresponsive).await;
+    let held = acquire_under_free_name(client, request, count, wanted, acquire).await?;
+    if root == RootOptions::default() {
+        return Ok(held);
+    }
+
+    let held = held.into_iter().map(|(key, granted)| (client.hold(key), granted)).collect();
+    let held = prepare_roots_or_return(client, request, held, &root).await?;
+    for (lease, _) in &held {
+        // If this fails, the lease expires a little earlier.
+        drop(client.renew(lease.key(), None).await);
+        client.stop_renewing(lease);
+    }
+    Ok(held.into_iter().map(|(lease, granted)| (lease.key().clone(), granted)).collect())
 }
 
 /// Runs `acquire` like [`waiting::acquire_with_status`]. If the pool has seen a generated job name before, which
@@ -201,9 +212,7 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
         return Err(Failure::usage(why));
     }
     lease_file::prepare_directory(None)?;
-    let root = args.wanted.root.options()?;
     let held = acquire_without_renewal(client, request, args.count, &args.wanted).await?;
-    prepare_roots_or_return(client, &held, &root).await?;
     // Write the files immediately, because a signal before that would leave leases that nobody can return.
     if let Err(failure) = write_lease_files(&held) {
         for (key, _) in &held {

@@ -8,7 +8,7 @@ use std::mem::DropGuard;
 
 use futures_util::future::try_join_all;
 use remuda_client::execution::RootOptions;
-use remuda_client::{Client, Lease, LeaseKey};
+use remuda_client::{Acquire, Client, Lease};
 use remuda_wire::v1;
 
 use crate::commands::remote::forward::wait_until_lost;
@@ -49,32 +49,46 @@ pub(crate) async fn prepare_root(client: &Client, lease: &Lease, options: &RootO
     Ok(())
 }
 
-/// Prepares the job's root file system on each leased worker, renewing the leases in the meantime. If that fails or the
-/// future is dropped, all of the workers are returned.
+/// Prepares the job's root file system on each worker that `request` has leased, and moves the job away from hosts that
+/// cannot pull its image. If that fails or the future is dropped, all of the workers are returned.
+///
+/// Each lease must be renewed in the background. It comes with its description, which is replaced along with it.
 pub(crate) async fn prepare_roots_or_return(
     client: &Client,
-    held: &[(LeaseKey, v1::Lease)],
+    request: &Acquire,
+    held: Vec<(Lease, v1::Lease)>,
     options: &RootOptions,
-) -> Result<(), Failure> {
-    if *options == RootOptions::default() {
-        return Ok(());
-    }
-    let leases: Vec<_> = held.iter().map(|(key, _)| client.hold(key.clone())).collect();
+) -> Result<Vec<(Lease, v1::Lease)>, Failure> {
     // A signal drops this future. The workers are then returned in the background, and the process waits for that.
-    let leases = DropGuard::new(leases, |leases| {
-        for lease in leases {
+    let mut held = DropGuard::new(held, |held| {
+        for (lease, _) in held {
             let client = client.clone();
             spawn_final_request(async move { client.return_unused(lease.key()).await });
         }
     });
-    let prepared = try_join_all(leases.iter().map(|lease| prepare_root(client, lease, options))).await;
-    for lease in DropGuard::dismiss(leases) {
-        // If one of these calls fails, the lease expires a little earlier, or is freed by expiring.
-        match prepared {
-            Ok(_) => drop(client.renew(lease.key(), None).await),
-            Err(_) => drop(client.return_unused(lease.key()).await),
-        }
-        client.stop_renewing(&lease);
+
+    let prepared = try_join_all(held.iter_mut().map(|held| prepare_or_move(client, request, held, options))).await;
+
+    let held = DropGuard::dismiss(held);
+    for (lease, _) in held.iter().filter(|_| prepared.is_err()) {
+        // If this fails, the worker is freed when its lease expires.
+        drop(client.return_unused(lease.key()).await);
     }
-    prepared.map(drop)
+    prepared.map(|_| held)
+}
+
+async fn prepare_or_move(
+    client: &Client,
+    request: &Acquire,
+    held: &mut (Lease, v1::Lease),
+    options: &RootOptions,
+) -> Result<(), Failure> {
+    let mut failed = Vec::new();
+    while let Err(failure) = prepare_root(client, &held.0, options).await {
+        let Failure::Call(error) = &failure else { return Err(failure) };
+        let moved = Box::pin(client.move_after_failed_pull(request, held.0.key(), error, &mut failed)).await;
+        let (key, granted) = moved.ok_or(failure)?;
+        *held = (client.hold(key), granted);
+    }
+    Ok(())
 }

@@ -41,7 +41,7 @@ use crate::commands::remote::lease_terms::{self, LeaseTerms};
 use crate::commands::remote::terminal::{self, pass_on_ctrl_c, start_and_forward_command};
 use crate::commands::remote::worker_return::{CleaningWaitMode, return_worker};
 use crate::commands::remote::{JOB_KEY_LABEL, program_name};
-use crate::commands::root::prepare_root;
+use crate::commands::root::prepare_roots_or_return;
 use crate::commands::traces::context::{JobTrace, TraceParent};
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
@@ -92,7 +92,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
 
     let wait_timeout = waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT);
     let lease = tokio::select! {
-        lease = acquire_worker(&client, &wanted, &mut files, wait_timeout, args.ttl) => lease?,
+        lease = acquire_worker(&client, &wanted, &root, &mut files, wait_timeout, args.ttl) => lease?,
         signal = signals.next() => {
             signals.finish_cancellation().await;
             return Ok(exit_status_for_signal(signal));
@@ -120,7 +120,6 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         &client,
         lease.clone(),
         (job, &mut files, args.detach),
-        &root,
         args.timeout,
         &mut signals,
         &mut start_attempted,
@@ -166,11 +165,12 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     }
 }
 
-/// Leases a worker whose agent responds, according to the command-line options in `wanted`. The caller must already
-/// have set the job's name in them.
+/// Leases a worker whose agent responds, according to the command-line options in `wanted`, and prepares its root. The
+/// caller must already have set the job's name in them.
 pub(super) async fn acquire_worker(
     client: &Client,
     wanted: &LeaseRequestArgs,
+    root: &RootOptions,
     files: &mut JobFiles,
     wait: Duration,
     ttl: Option<Duration>,
@@ -187,6 +187,9 @@ pub(super) async fn acquire_worker(
 
     let acquire = async |asked: &_| client.acquire_reachable(asked, |_| ()).await;
     let lease = leases::acquire_under_free_name(client, &request, 1, wanted, acquire).await?;
+    let (lease, _) = prepare_roots_or_return(client, &request, vec![(lease, remuda_wire::v1::Lease::default())], root)
+        .await?
+        .remove(0);
     shell_leases::record_leases([lease.key()]);
 
     let may_use_other_label = has_labels && files.project().is_some();
@@ -195,25 +198,18 @@ pub(super) async fn acquire_worker(
     Ok(lease)
 }
 
-/// Prepares the job's root file system, uploads the project and runs the command. Returns `None` if the job was
-/// detached and the agent has taken it over.
+/// Uploads the project and runs the command. Returns `None` if the job was detached and the agent has taken it
+/// over.
 ///
 /// Sets `start_attempted` before it asks the agent to start the command.
 async fn upload_and_run(
     client: &Client,
     lease: Lease,
     (job, files, detach): (JobCommand, &mut JobFiles, bool),
-    root: &RootOptions,
     timeout: Option<Duration>,
     signals: &mut TerminationSignals,
     start_attempted: &mut bool,
 ) -> Result<Option<JobEnd>, Failure> {
-    tokio::select! {
-        biased;
-        prepared = prepare_root(client, &lease, root) => prepared?,
-        signal = signals.next() => return Ok(Some(JobEnd::Signalled(signal, None))),
-    }
-
     let sent = match files.send(client, &lease, signals).await {
         Err(Failure::Interrupted) => return Ok(Some(JobEnd::Signalled(signals.first(), None))),
         sent => sent?.map(|sent| format!(", {sent}")),

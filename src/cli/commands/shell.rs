@@ -32,7 +32,6 @@ use crate::commands::remote::forward::JobEnd;
 use crate::commands::remote::relayed_signals::RelayedSignals;
 use crate::commands::remote::terminal;
 use crate::commands::remote::worker_return::{CleaningWaitMode, return_worker};
-use crate::commands::root::prepare_root;
 use crate::commands::run::acquire_worker;
 use crate::commands::worker::user_at_host;
 use crate::error::Failure;
@@ -102,6 +101,7 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
         lease = acquire_worker(
             &client,
             &wanted,
+            &root_options,
             &mut shell.files,
             waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT),
             None,
@@ -113,20 +113,12 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
     };
     let stored = LeaseFileGuard::new(lease.key());
 
-    let early_end = tokio::select! {
-        biased;
-        prepared = prepare_root(&client, &lease, &root_options) => prepared.err().map(Err),
-        signal = signals.next() => Some(Ok(exit_status_for_signal(signal))),
-    };
-    // The status of a shell's last command says nothing about the worker, so always report success.
-    let result = early_end.is_none().then_some((JobOutcome::Success, None));
-    let ended = match early_end {
-        Some(ended) => ended,
-        None => run_remote_shell(&client, lease.clone(), shell, &mut signals).await,
-    };
+    let ended = run_remote_shell(&client, lease.clone(), shell, &mut signals).await;
     drop(stored);
 
-    let returned = return_worker(&client, &lease, result, CleaningWaitMode::No, &mut signals).await;
+    // The status of a shell's last command says nothing about the worker, so always report success.
+    let returned =
+        return_worker(&client, &lease, Some((JobOutcome::Success, None)), CleaningWaitMode::No, &mut signals).await;
     match (ended, returned) {
         (Ok(_), Err(failure)) => Err(failure),
         (ended, _) => ended,

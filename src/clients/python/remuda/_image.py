@@ -11,12 +11,16 @@ import sys
 
 from grpc import StatusCode
 
+from remuda._cluster import Cluster
 from remuda._execution import Execution
 from remuda._lease import Lease, log
 from remuda._logins import DOCKER_HUB, find_login, normalize_registry
 from remuda._output import Output, Sink
+from remuda._reach import move_after_failed_pull, return_unused
 from remuda.agent.v1.execution_pb2 import PrepareRootRequest, RegistryLogin
 from remuda.errors import Error, invalid
+from remuda.v1.lease_pb2 import AcquireWorkerRequest
+from remuda.v1.worker_pb2 import Lease as GrantedLease
 
 RegistryAuth = bool | tuple[str, str]
 
@@ -94,9 +98,34 @@ async def prepare_root(lease: Lease, template: PrepareRootRequest) -> None:
             return
 
 
-async def prepare_roots(leases: list[Lease], template: PrepareRootRequest) -> None:
-    """Prepare the roots of several leases concurrently. If one fails, stop waiting for the others."""
-    tasks = [asyncio.create_task(prepare_root(lease, template)) for lease in leases]
+async def prepare_roots(
+    cluster: Cluster,
+    request: AcquireWorkerRequest,
+    wait: float,
+    held: list[tuple[Lease, GrantedLease]],
+    template: PrepareRootRequest,
+) -> None:
+    """Prepare the roots of several leases concurrently. If one fails, stop waiting for the others.
+
+    An entry of `held` whose host cannot pull the image is replaced with a lease on another host.
+    """
+
+    async def prepare_or_move(index: int, failed: list[GrantedLease]) -> None:
+        lease, granted = held[index]
+        try:
+            await prepare_root(lease, template)
+        except Error as exc:
+            failed = [*failed, granted]
+            depends_on_host = exc.reason in {"IMAGE_PULL_FAILED", "IMAGE_TOO_LARGE"}
+            if not depends_on_host or not (
+                other := await move_after_failed_pull(cluster, request, wait, lease, failed)
+            ):
+                raise
+            held[index] = other
+            await return_unused(lease)
+            await prepare_or_move(index, failed)
+
+    tasks = [asyncio.create_task(prepare_or_move(index, [])) for index in range(len(held))]
     try:
         await asyncio.gather(*tasks)
     finally:

@@ -80,6 +80,37 @@ async def replace_unreachable_workers(
         raise errors[0]
 
 
+async def move_after_failed_pull(
+    cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, wait: float, lease: Lease, failed: list[GrantedLease]
+) -> tuple[Lease, GrantedLease] | None:
+    """Replace `lease`, the last of `failed`, with one on another host. Return None if there is none within `wait`."""
+    hosts = [host for each in failed if (host := each.worker_labels.get("host"))]
+    can_move = len(failed) <= MAX_WORKER_REPLACEMENTS and "/workers/" not in request.pool
+    if not can_move or not (elsewhere := await _select_other_hosts(cluster, request, failed, hosts)):
+        return None
+
+    log.warning("%s cannot pull the image: moving the job to another host", lease.worker)
+    single_request = _replacing(request, failed[-1])
+    single_request.pool, single_request.selector = elsewhere
+    # Two jobs that kept their workers could wait for each other's, but a unique job id passes only from a live lease.
+    if not failed[-1].unique_job_id:
+        await return_unused(lease)
+    with suppress(Error):
+        return (await acquire(cluster, single_request, wait))[0]
+    return None
+
+
+def _replacing(request: lease_pb2.AcquireWorkerRequest, held: GrantedLease) -> lease_pb2.AcquireWorkerRequest:
+    """Return the request for one worker that replaces the lease `held`."""
+    single_request = lease_pb2.AcquireWorkerRequest()
+    single_request.CopyFrom(request)
+    single_request.ClearField("count")
+    if held.unique_job_id:
+        # The pool accepts the job's id a second time only if the request names the lease that it replaces.
+        single_request.job_labels["replaces-lease"] = str(held.epoch)
+    return single_request
+
+
 async def return_unused(lease: Lease, *, is_unreachable: bool = False) -> None:
     """Return a worker on which nothing was run. With `is_unreachable`, the pool counts a job that failed to start."""
     if lease.is_over or _fork.is_forked_child():
@@ -120,12 +151,7 @@ async def _acquire_replacement(
 ) -> tuple[Lease, GrantedLease] | None:
     """After a delay, lease another worker whose agent responds. Return None if there is none."""
     await asyncio.sleep(_response_timeout(first))
-    single_request = lease_pb2.AcquireWorkerRequest()
-    single_request.CopyFrom(request)
-    single_request.ClearField("count")
-    if first.unique_job_id:
-        # The pool accepts the job's id a second time only if the request names the lease that it replaces.
-        single_request.job_labels["replaces-lease"] = str(first.epoch)
+    single_request = _replacing(request, first)
     failed = [first]
 
     while True:
@@ -172,13 +198,17 @@ async def _should_keep_searching(
 
 
 async def _select_other_hosts(
-    cluster: Cluster, request: lease_pb2.AcquireWorkerRequest, failed: list[GrantedLease]
+    cluster: Cluster,
+    request: lease_pb2.AcquireWorkerRequest,
+    failed: list[GrantedLease],
+    hosts: list[str] | None = None,
 ) -> tuple[str, str] | None:
     """Return a `pool` and a `selector` that exclude the agents of `failed`, or None if no worker is known to match.
 
     A selector cannot distinguish hosts that share a name, so `pool` names one specific worker of such a host.
+    `hosts` has the names to exclude, which by default are those of the remote agents.
     """
-    hosts = [host for lease in failed if _is_remote(lease) and (host := lease.worker_labels.get("host"))]
+    hosts = hosts or [host for lease in failed if _is_remote(lease) and (host := lease.worker_labels.get("host"))]
     if not hosts:
         return None
 

@@ -275,7 +275,7 @@ class Client:
         try:
             await replace_unreachable_workers(self._cluster, request, deadline, granted)
             if root is not None:
-                await prepare_roots([lease for lease, _ in granted], root)
+                await prepare_roots(self._cluster, request, wait, granted, root)
             return [self._worker(*grant) for grant in granted]
         except BaseException:
             if not _fork.is_forked_child():
