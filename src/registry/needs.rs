@@ -10,6 +10,7 @@
 //!   its workers.
 
 mod agent_settings;
+mod roots;
 mod verdict;
 
 use std::collections::BTreeSet;
@@ -139,6 +140,8 @@ pub enum NeedKind {
     NoWorkers,
     /// Workers are not cleaned, because processes that started during their leases still use their directories.
     OutsideProcesses,
+    /// A host cannot build the pool's root.
+    RootBuildFailed,
     /// Every replica is low on disk space, so none accepts a lease. The replicas track this outside the replicated
     /// state.
     ReplicasFull,
@@ -195,7 +198,7 @@ impl Need {
             NeedKind::NoWorkers | NeedKind::PoolTooSmall => 7,
             NeedKind::WaitsInVain => 6,
             NeedKind::AgentSilent | NeedKind::WorkersRefused | NeedKind::AgentUnreachable => 5,
-            NeedKind::ProbeSuspended | NeedKind::ResourceShared => 4,
+            NeedKind::ProbeSuspended | NeedKind::ResourceShared | NeedKind::RootBuildFailed => 4,
             NeedKind::JobKeyFenced | NeedKind::AllJobsFailing => 3,
             NeedKind::WorkersOutOfService
             | NeedKind::HandoverWaiting

@@ -335,6 +335,11 @@ state_reasons! {
              `cleaning.folders`. Remuda did not start that process, so it does not kill it."
             "End the process, and the worker returns by itself. Start jobs with `remuda enter`, so that their \
              processes end with their lease."
+        RootBuildFailed ROOT_BUILD_FAILED
+            "A host cannot build the pool's fresh root. If only the root's source has changed, jobs get the previous \
+             one. Otherwise the host runs no jobs."
+            "The DETAIL column of `remuda needs` has the error. Correct the pool's `root` settings or their source. \
+             The host keeps trying."
         ReplicasFull REPLICAS_FULL
             "Every replica has less free disk space than `storage.disk_reserve_bytes`, so no job can get a worker."
             "Free up space on the disks that hold the replicas' `data_dir`. The replicas recover automatically."

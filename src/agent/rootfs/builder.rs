@@ -178,39 +178,25 @@ impl TemplateBuilder {
         } else if is_first_template
             || record.is_unfinished()?
             || !Path::new(&settings.from).exists()
-            || self.may_be_from_other_fetch(settings, &record)?
+            || record.origin()?.is_none_or(|origin| origin.command != settings.fetch)
         {
             origin = Some(self.fetch(settings, record.clone(), control).await?);
         }
 
         // A copy of a source that was replaced or edited in the meantime may be incomplete.
-        self.copy_source(template, &settings.from, control).await?;
+        self.copy_source(template, settings, control).await?;
         for _ in 1..limits::MAX_COPIES {
             if template.is_of_host || template.fingerprint == self.source_fingerprint(&settings.from, control).await? {
                 break;
             }
             let outdated = base.clone();
             run_blocking(move || Ok(fs::remove_dir_all(outdated)?)).await?;
-            self.copy_source(template, &settings.from, control).await?;
+            self.copy_source(template, settings, control).await?;
         }
         source::check_base_layer(&base, &settings.from)?;
 
         let Some(origin) = origin else { return Ok(()) };
         run_blocking(move || Ok(record.record_origin(&origin)?)).await
-    }
-
-    /// Returns `true` if a command other than the pool's `root.fetch` may have written the source.
-    fn may_be_from_other_fetch(&self, settings: &RootSettings, record: &FetchRecord) -> io::Result<bool> {
-        if let Some(origin) = record.origin()? {
-            return Ok(origin.command != settings.fetch);
-        }
-
-        // Earlier releases recorded no origin, so any pool that fetches to this path may have been the last.
-        let host = self.roots.host();
-        let workers = host.other_workers("")?;
-        let builders = workers.iter().filter_map(|worker| template_builder_paths(host, worker.pool()).ok());
-        let mut pools = builders.filter_map(|builder| Some(CurrentTemplate::load(&builder)?.settings));
-        Ok(pools.any(|other| other.from == settings.from && !other.fetch.is_empty() && other.fetch != settings.fetch))
     }
 
     /// Returns the fingerprint of whatever `from` refers to now.
@@ -221,17 +207,23 @@ impl TemplateBuilder {
         run_blocking(move || source.fingerprint(&host, &control)).await
     }
 
-    /// Copies or unpacks the source `from` into the template's base layer, and notes its fingerprint.
-    async fn copy_source(&self, template: &mut Template, from: &str, control: &StepControl) -> Result<(), StepError> {
+    /// Copies or unpacks the pool's `root.from` into the template's base layer, and notes its fingerprint.
+    async fn copy_source(
+        &self,
+        template: &mut Template,
+        settings: &RootSettings,
+        control: &StepControl,
+    ) -> Result<(), StepError> {
         let host = Arc::clone(self.roots.host());
         let base = template.folder.join(BASE_LAYER);
 
-        let source = TemplateSource::resolve(from, &host)?;
+        let source = TemplateSource::resolve(&settings.from, &host)?;
         template.is_of_host = source == TemplateSource::Host;
         let walked = source.clone();
         let into = base.clone();
         let bounds = control.clone();
-        template.fingerprint = run_blocking(move || walked.snapshot(&host, &into, &bounds)).await?;
+        let shown = settings.show.clone();
+        template.fingerprint = run_blocking(move || walked.snapshot(&host, &into, &shown, &bounds)).await?;
 
         if let TemplateSource::File(file) = &source {
             fs::create_dir(&base)?;

@@ -1,14 +1,12 @@
 //! Describes the limitations of jobs' fresh root file systems on this host, such as an outdated network helper.
 //! `remuda worker get` shows them.
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use remuda_wire::v1::{RootSettings, root_settings::Network};
 
 use crate::host::WorkerPaths;
-use crate::os::{cgroup, mounts};
+use crate::os::cgroup;
 use crate::sandbox::root::find_pasta;
 
 /// The Unix time of 2024-07-26, the first release of passt that forwards DNS over TCP.
@@ -28,22 +26,7 @@ pub(super) fn describe_host_limits(worker_paths: &WorkerPaths, settings: &RootSe
     if !group.as_ref().and_then(|group| group.path().parent()).is_some_and(|it| cgroup::has_controller(it, "memory")) {
         text += "; containers get no CPU or memory limits, which need cgroup v2 and systemd 254";
     }
-    match omitted_mount(Path::new(&settings.from)) {
-        Some(point) => format!("{text}; the file system mounted at {} is not copied", point.display()),
-        None => text,
-    }
-}
-
-/// Returns the first mount point in a source directory that is empty in the template. Ignores the directories that
-/// people mount in order to use `chroot`.
-fn omitted_mount(source: &Path) -> Option<PathBuf> {
-    let source = source.is_absolute().then(|| source.canonicalize())?.ok()?;
-    let device = source.metadata().ok()?.dev();
-
-    let points = mounts::at_or_below(std::slice::from_ref(&source)).ok()?.into_iter().map(|mount| mount.point);
-    points
-        .filter(|point| !["dev", "proc", "run", "sys", "tmp"].iter().any(|name| point.starts_with(source.join(name))))
-        .find(|point| point.metadata().is_ok_and(|found| found.is_dir() && found.dev() != device))
+    text
 }
 
 /// Returns `true` if pasta was built before the first recommended release. This uses the time of its file, which

@@ -12,7 +12,7 @@
 //!
 //! # Invariants
 //!
-//! * Only a template's files may be outdated. A job gets every other setting from its lease.
+//! * A template is outdated only if its source has changed. One that was built for other settings is never offered.
 //! * A worker passes its check only if a template has passed a test with the pool's present settings.
 //! * A cleaning run only waits if there is no current template or the worker's last root was broken, or briefly after
 //!   the settings change.
@@ -307,8 +307,7 @@ impl TemplateManager {
             }
 
             let last_state = pool.reported.get(worker_paths.worker()).map(|last| last.state);
-            let has_new_settings = now.current.is_none_or(|it| it.settings != keeper.settings);
-            (pool.status.subscribe(), has_new_settings && last_state != Some(State::Building))
+            (pool.status.subscribe(), now.current.is_none() && last_state != Some(State::Building))
         };
 
         if is_changed {
@@ -377,11 +376,13 @@ impl TemplateManager {
             .get(worker_paths.pool())
             .is_some_and(|pool| pool.keeper.as_ref().is_none_or(|keeper| keeper.settings != *settings));
         let current = self.current_template(worker_paths.pool(), settings);
-        if has_pool_changed && let Some(template) = lease::template_of_latest_root(worker_paths) {
-            return lease::build_root_spec(worker_paths, &CurrentTemplate { settings: settings.clone(), template });
+        let latest = has_pool_changed.then(|| lease::template_of_latest_root(worker_paths)).flatten();
+        match latest.filter(|template| template.is_for(settings)) {
+            Some(template) => {
+                lease::build_root_spec(worker_paths, &CurrentTemplate { settings: settings.clone(), template })
+            }
+            None => lease::build_root_spec(worker_paths, &current?),
         }
-
-        lease::build_root_spec(worker_paths, &current?)
     }
 
     /// Returns the template for a job in this pool, combined with the `settings` of the job's lease. If no background
@@ -389,8 +390,9 @@ impl TemplateManager {
     fn current_template(self: &Arc<Self>, pool: &str, settings: &RootSettings) -> io::Result<CurrentTemplate> {
         self.apply_settings(pool, 0, Some(settings));
         let status = self.pools.lock().get(pool).map(|pool| pool.status.borrow().clone()).unwrap_or_default();
-        let current = status.current.or_else(|| self.stored_template(pool).map(Arc::new));
-        current.map(|current| current.with_settings(settings)).ok_or_else(|| {
+        let stored = || Some(self.stored_template(pool)?.template).filter(|template| template.is_for(settings));
+        let template = status.current.map(|current| current.template.clone()).or_else(stored);
+        template.map(|template| CurrentTemplate { settings: settings.clone(), template }).ok_or_else(|| {
             let why = status.failure.unwrap_or_else(|| "it is still being built; try again".to_owned());
             io::Error::other(format!("this host has no fresh root file system for the pool yet: {why}"))
         })

@@ -6,12 +6,11 @@
 //! | Host files | In the snapshot |
 //! |---|---|
 //! | owned by packages outside /etc, /opt, /var and /usr/local | hard-linked, since updates replace them |
-//! | large binaries and archives outside `bin` and `sbin` directories | hard-linked, since copying can take minutes |
 //! | the rest of /etc, /opt and /usr | copied, since people edit them in place, and may restrict one and add a secret |
 //! | /var | only directories and the package managers' files |
-//! | /home, /root, /srv, other mounts | empty |
+//! | /home, /root, /srv | empty |
 //!
-//! A directory source is copied entirely, except for sockets, devices and the file systems that are mounted in it.
+//! A directory source is copied entirely, except for sockets and devices. Mounts in a source are only reported.
 //! Copies use `copy_file_range`, which makes reflinks on file systems that have them.
 //!
 //! # Invariants
@@ -61,18 +60,13 @@ const INCLUDED_VAR_PATHS: [&str; 16] = [
     "lib/ucf",
     "lib/xml-core",
 ];
-/// The names of files that change on their own and should not trigger a new snapshot.
-const VOLATILE_FILE_NAMES: [&str; 6] = ["__pycache__", "adjtime", "hostname", "hosts", "mtab", "resolv.conf"];
-/// The names of the directories in /opt to which services usually write.
-const SERVICE_DATA_DIRECTORIES: [&str; 11] =
-    [".cache", "_diag", "_work", "cache", "data", "log", "logs", "run", "temp", "tmp", "var"];
-/// The extensions of the files in /opt to which services usually write.
-const SERVICE_DATA_EXTENSIONS: [&str; 7] = ["db", "lock", "log", "out", "pid", "sqlite", "state"];
+/// The paths whose contents no job gets from its template, because each root has its own.
+const REPLACED_PATHS: [&str; 9] =
+    ["dev", "etc/hostname", "etc/hosts", "etc/resolv.conf", "proc", "run", "sys", "tmp", "var/tmp"];
+/// The locations of rpm's database. Every query writes there, so `packages` fingerprints the database instead.
+const RPM_DIRECTORIES: [&str; 2] = ["usr/lib/sysimage/rpm", "var/lib/rpm"];
 /// Restricted files that `su` and `sudo` need. The snapshot gets generated replacements.
 const REGENERATED_ACCOUNT_FILES: [&str; 3] = ["etc/shadow", "etc/gshadow", "etc/sudoers"];
-/// The magic numbers of programs, libraries and archives.
-const BINARY_MAGIC_NUMBERS: [&[u8; 4]; 3] = [b"\x7fELF", b"!<ar", b"PK\x03\x04"];
-const LARGE_FILE_BYTES: i64 = 1 << 20;
 /// The maximum directory depth. Each level holds two open descriptors.
 const MAX_DEPTH: usize = 200;
 
@@ -85,14 +79,17 @@ pub(super) struct SourceTree {
     excluded: Vec<(u64, u64)>,
 }
 
-/// The results of walking the directory tree from which a template is built.
+/// The result of inspecting the source from which a template is built.
 #[derive(Debug, Default)]
-pub(super) struct SourceWalkResult {
-    /// A hash of the source tree, which detects changes that a job would notice. If the source is the host's own
-    /// system, it omits the files that change on their own.
-    pub(super) fingerprint: u64,
+pub(super) struct SourceScan {
+    /// A hash of the source, which detects changes that a job would notice.
+    pub(super) fingerprint: String,
+    /// The fingerprinted file that has changed last, with the Unix time of that change.
+    pub(super) latest_change: Option<(i64, PathBuf)>,
     /// The host paths that were excluded because they are not world-readable.
-    pub(super) closed: Vec<PathBuf>,
+    pub(super) restricted: Vec<PathBuf>,
+    /// The absolute paths of the directories whose files are missing because they are on another file system.
+    pub(super) mounts: Vec<PathBuf>,
 }
 
 impl SourceTree {
@@ -108,13 +105,14 @@ impl SourceTree {
 
     /// Walks the whole source tree of a template. If `into` is given, also creates that directory and writes the
     /// snapshot there.
-    pub(super) fn walk(&self, into: Option<&Path>, control: &StepControl) -> Result<SourceWalkResult, StepError> {
+    pub(super) fn walk(&self, into: Option<&Path>, control: &StepControl) -> Result<SourceScan, StepError> {
         let from = open_directory(CWD, &self.top)?;
         let to = into.map(|into| fs::create_dir(into).and_then(|()| open_directory(CWD, into))).transpose()?;
         let mut walk = SnapshotWalk {
             system: self,
             control,
-            seen: SourceWalkResult::default(),
+            seen: SourceScan::default(),
+            hash: 0,
             snapshot: to.as_ref(),
             copies: HashMap::new(),
         };
@@ -123,14 +121,15 @@ impl SourceTree {
         if let (Some(into), Some(_)) = (into, &self.host) {
             write_account_files(into)?;
         }
-        Ok(walk.seen)
+        Ok(SourceScan { fingerprint: format!("{:x}", walk.hash), ..walk.seen })
     }
 }
 
 struct SnapshotWalk<'a> {
     system: &'a SourceTree,
     control: &'a StepControl,
-    seen: SourceWalkResult,
+    seen: SourceScan,
+    hash: u64,
     /// The top directory of the snapshot, if one is being made.
     snapshot: Option<&'a OwnedFd>,
     /// The path of the first copy of each file that has several names, by device and inode.
@@ -191,14 +190,18 @@ impl SnapshotWalk<'_> {
                     if self.is_accessible(rustix::fs::fstat(&inner).map_err(io::Error::from)?.st_mode, 0o005) {
                         self.visit_directory((&inner, to.as_ref()), path)?;
                     } else {
-                        self.seen.closed.push(path.to_owned());
+                        self.seen.restricted.push(path.to_owned());
                     }
+                } else if found.st_dev != device && self.needs_contents(path, found.st_mode) {
+                    let point = self.system.top.join(path);
+                    let is_empty = fs::read_dir(&point).is_ok_and(|mut entries| entries.next().is_none());
+                    self.seen.mounts.extend((!is_empty).then_some(point));
                 }
                 Ok(to.map_or(Ok(()), |to| copy_metadata(&to, &found))?)
             }
             FileType::Symlink => {
                 let target = rustix::fs::readlinkat(from, name, Vec::new()).map_err(io::Error::from)?;
-                if !self.changes_on_its_own(path, &found) {
+                if self.is_fingerprinted(path) {
                     self.add_hash(&(path, &target, found.st_uid, found.st_gid));
                 }
 
@@ -229,25 +232,20 @@ impl SnapshotWalk<'_> {
 
         let is_binary = || {
             let mut first = [0; 4];
-            file.read_exact_at(&mut first, 0).is_ok() && BINARY_MAGIC_NUMBERS.contains(&&first)
+            file.read_exact_at(&mut first, 0).is_ok() && first == *b"\x7fELF"
         };
-        let is_edited = ["etc", "opt", "var", "usr/local"].iter().any(|top| path.starts_with(top));
-        let is_packaged = self.system.host.as_ref().is_some_and(|owned| owned.has(path));
         // Some programs, such as Red Hat's `sudo`, are executable but not readable.
-        let is_system_program = || is_packaged && !is_edited && found.st_mode & 0o111 != 0 && is_binary();
+        let is_system_program = || self.is_linked(path) && found.st_mode & 0o111 != 0 && is_binary();
         let is_open = self.is_accessible(found.st_mode, 0o004) || is_system_program();
         if !is_open || FileType::from_raw_mode(found.st_mode) != FileType::RegularFile {
-            self.seen.closed.push(path.to_owned());
+            self.seen.restricted.push(path.to_owned());
             return Ok(());
         }
 
         self.add_to_fingerprint(path, &found);
         let Some(to) = to else { return Ok(()) };
 
-        // People update single programs by copying over them, which would change a hard link under running jobs.
-        let is_command = path.parent().is_some_and(|parent| parent.ends_with("bin") || parent.ends_with("sbin"));
-        let is_too_large_to_copy = self.system.host.is_some() && !is_command && found.st_size >= LARGE_FILE_BYTES;
-        if keeps_owner(&found) && ((is_packaged && !is_edited) || (is_too_large_to_copy && is_binary())) {
+        if keeps_owner(&found) && self.is_linked(path) {
             match rustix::fs::linkat(&file, c"", to, name, AtFlags::EMPTY_PATH) {
                 // The file is immutable or on another file system, so copy it instead.
                 Err(Errno::XDEV | Errno::MLINK | Errno::PERM | Errno::ROFS) => {}
@@ -276,10 +274,10 @@ impl SnapshotWalk<'_> {
     fn is_included(&self, path: &Path, kind: FileType) -> bool {
         let Some(owned) = &self.system.host else { return true };
         match path.strip_prefix("var") {
-            Ok(below) if INCLUDED_VAR_PATHS.iter().any(|taken| below.starts_with(taken)) => true,
+            Ok(below) if is_below(below, &INCLUDED_VAR_PATHS) => true,
             Ok(_) if kind == FileType::RegularFile => false,
             Ok(below) => below.iter().count() <= 2 || owned.has(path),
-            Err(_) => INCLUDED_DIRECTORIES.iter().chain(&EMPTY_DIRECTORIES).any(|top| path.starts_with(top)),
+            Err(_) => is_below(path, &INCLUDED_DIRECTORIES) || is_below(path, &EMPTY_DIRECTORIES),
         }
     }
 
@@ -292,15 +290,26 @@ impl SnapshotWalk<'_> {
         (is_same_device || is_system) && !is_any(&EMPTY_DIRECTORIES) && path.iter().count() < MAX_DEPTH
     }
 
-    /// Returns `true` for a host's file that would cause endless rebuilds if the fingerprint covered it.
-    fn changes_on_its_own(&self, path: &Path, stat: &Stat) -> bool {
-        self.system.host.is_some()
-            && (has_component(path, &VOLATILE_FILE_NAMES) || path.starts_with("var") || is_service_data(path, stat))
+    /// Returns `true` if jobs would miss the files of this directory. The host's data and secrets are left out anyway.
+    fn needs_contents(&self, path: &Path, mode: u32) -> bool {
+        let is_data = is_below(path, &EMPTY_DIRECTORIES)
+            || path.strip_prefix("var").is_ok_and(|below| !is_below(below, &INCLUDED_VAR_PATHS));
+        !is_below(path, &REPLACED_PATHS) && self.is_accessible(mode, 0o005) && !(self.system.host.is_some() && is_data)
+    }
+
+    /// Returns `true` for a host's file that is hard-linked instead of copied, because only package updates change it.
+    fn is_linked(&self, path: &Path) -> bool {
+        self.system.host.as_ref().is_some_and(|owned| owned.has(path))
+            && !is_below(path, &["etc", "opt", "var", "usr/local"])
+    }
+
+    fn is_fingerprinted(&self, path: &Path) -> bool {
+        self.system.host.is_none() || !(is_below(path, &REPLACED_PATHS) || is_below(path, &RPM_DIRECTORIES))
     }
 
     /// Adds a file or directory to the fingerprint.
     fn add_to_fingerprint(&mut self, path: &Path, stat: &Stat) {
-        if self.changes_on_its_own(path, stat) {
+        if !self.is_fingerprinted(path) {
             return;
         }
         self.add_hash(&(path, stat.st_mode, id_in_template(stat.st_uid), id_in_template(stat.st_gid)));
@@ -309,12 +318,17 @@ impl SnapshotWalk<'_> {
         }
 
         // Reproducible builds fix the modification time, so two versions of a file can have the same time and size.
+        // The ctime tells them apart, unless a snapshot's hard link may have changed it.
         let content = (path, stat.st_size, stat.st_mtime, stat.st_mtime_nsec);
-        match &self.system.host {
-            None => self.add_hash(&(content, stat.st_ctime, stat.st_ctime_nsec)),
-            Some(packaged) if packaged.has(path) => self.add_hash(&content),
-            // A snapshot's hard link changes the ctime of a host's file.
-            Some(_) => self.add_hash(&(content, stat.st_ino)),
+        let changed_at = if self.is_linked(path) || (self.system.host.is_some() && stat.st_nlink > 1) {
+            self.add_hash(&(content, stat.st_ino));
+            stat.st_mtime
+        } else {
+            self.add_hash(&(content, stat.st_ctime, stat.st_ctime_nsec));
+            stat.st_ctime
+        };
+        if self.seen.latest_change.as_ref().is_none_or(|(latest, _)| changed_at > *latest) {
+            self.seen.latest_change = Some((changed_at, self.system.top.join(path)));
         }
     }
 
@@ -322,23 +336,13 @@ impl SnapshotWalk<'_> {
         let mut hasher = std::hash::DefaultHasher::new();
         value.hash(&mut hasher);
         // Add the hashes, so that the order of the entries does not matter.
-        self.seen.fingerprint = self.seen.fingerprint.wrapping_add(std::hash::Hasher::finish(&hasher));
+        self.hash = self.hash.wrapping_add(std::hash::Hasher::finish(&hasher));
     }
 }
 
-/// Returns `true` if a path in /opt appears to belong to a service's data instead of installed software.
-fn is_service_data(path: &Path, stat: &Stat) -> bool {
-    let Ok(below) = path.strip_prefix("opt") else { return false };
-    let is_plain_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_mode & 0o111 == 0;
-    let has_data_extension =
-        path.extension().is_some_and(|found| SERVICE_DATA_EXTENSIONS.iter().any(|it| found == *it));
-
-    below.parent().is_some_and(|parent| has_component(parent, &SERVICE_DATA_DIRECTORIES))
-        || (is_plain_file && has_data_extension)
-}
-
-fn has_component(path: &Path, names: &[&str]) -> bool {
-    path.iter().any(|part| names.iter().any(|name| part == *name))
+/// Returns `true` if `path` is one of `paths`, or inside one.
+fn is_below(path: &Path, paths: &[&str]) -> bool {
+    paths.iter().any(|top| path.starts_with(top))
 }
 
 /// Copies a file into `directory` with its holes, owner, mode, modification time and capabilities.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use remuda_wire::convert::root::HOST;
 
-use super::snapshot::{self, SourceTree};
+use super::snapshot::{self, SourceScan, SourceTree};
 use super::store;
 use crate::host::Host;
 use crate::os::packages;
@@ -68,7 +68,13 @@ impl TemplateSource {
 
     /// Creates the directory `into` with a snapshot of the source, and returns its fingerprint. If the source is a
     /// single file, the caller must unpack it instead.
-    pub(super) fn snapshot(&self, host: &Host, into: &Path, control: &StepControl) -> Result<String, StepError> {
+    pub(super) fn snapshot(
+        &self,
+        host: &Host,
+        into: &Path,
+        shown: &[String],
+        control: &StepControl,
+    ) -> Result<String, StepError> {
         let top = match self {
             Self::File(_) => return self.fingerprint(host, control),
             Self::Folder(directory) => directory,
@@ -85,6 +91,7 @@ impl TemplateSource {
             let scan = self.walk(host, Some(into), control)?;
             // Jobs use the previous template until this one is complete, which may never happen.
             scan.remove_restricted_files(host)?;
+            scan.check_complete(shown)?;
 
             // If the packages changed during the walk, the snapshot may be inconsistent, so take it again.
             if !packages::is_package_manager_running(top) && packages::database_fingerprint(top) == before {
@@ -99,26 +106,29 @@ impl TemplateSource {
         let (top, tree) = match self {
             Self::File(file) => {
                 let fingerprint = Self::source_change_indicator(&file.to_string_lossy());
-                return Ok(SourceScan { fingerprint, restricted: Vec::new() });
+                return Ok(SourceScan { fingerprint, ..SourceScan::default() });
             }
             Self::Folder(directory) => (&**directory, SourceTree::from_directory(directory)),
             Self::Host => (root, SourceTree::host(root, &[host.state(), &store::templates_directory(host)?])),
         };
 
         let packages = packages::database_fingerprint(top);
-        let seen = tree.walk(into, control)?;
-        Ok(SourceScan { fingerprint: format!("{:x} {packages}", seen.fingerprint), restricted: seen.closed })
+        let scan = tree.walk(into, control)?;
+        Ok(SourceScan { fingerprint: format!("{} {packages}", scan.fingerprint), ..scan })
     }
 }
 
-/// The result of inspecting a source.
-pub(super) struct SourceScan {
-    pub(super) fingerprint: String,
-    /// The host's files that are not world-readable.
-    restricted: Vec<PathBuf>,
-}
-
 impl SourceScan {
+    /// Fails if a template would lack the files of a mount. `shown` has the directories that jobs get from the host.
+    pub(super) fn check_complete(&self, shown: &[String]) -> io::Result<()> {
+        let missing = self.mounts.iter().find(|mount| !shown.iter().any(|directory| mount.starts_with(directory)));
+        let Some(mount) = missing.map(|mount| mount.display()) else { return Ok(()) };
+        Err(io::Error::other(format!(
+            "root.from: {mount} is another file system, which is not copied: unmount it, add it to root.show, or use \
+             an archive as the source"
+        )))
+    }
+
     /// Removes the files that the host has restricted from all templates that are copies of the host.
     pub(super) fn remove_restricted_files(&self, host: &Host) -> io::Result<()> {
         // An error in one template must not leave the files readable in the others.

@@ -146,6 +146,11 @@ impl Template {
         Some(Self { folder: directory.to_owned(), ..template })
     }
 
+    /// Returns `true` if the template has the files that `settings` describe, although its source may have changed.
+    pub(super) fn is_for(&self, settings: &RootSettings) -> bool {
+        name_prefix_of(&self.folder) == template_name_prefix(settings)
+    }
+
     /// Records that the template no longer matches its fingerprint. An error is only logged, because restricted files
     /// must be removed even from a full disk.
     pub(super) fn mark_altered(&self) {
@@ -221,14 +226,6 @@ pub(crate) fn discard_unused_templates(host: &Arc<Host>) -> io::Result<bool> {
 }
 
 impl CurrentTemplate {
-    /// Returns the same template with other settings. Only the settings that describe the template's files stay as they
-    /// are, so that an outdated template never gives a job outdated access.
-    pub(super) fn with_settings(&self, settings: &RootSettings) -> Self {
-        let RootSettings { from, image, fetch, prepare, .. } = self.settings.clone();
-        let settings = RootSettings { from, image, fetch, prepare, ..settings.clone() };
-        Self { settings, template: self.template.clone() }
-    }
-
     /// Loads the current template of a pool from the directories of its template builder. Returns `None` if there is
     /// none.
     pub(super) fn load(builder: &WorkerPaths) -> Option<Self> {

@@ -10,7 +10,7 @@ use crate::event::Note;
 use crate::id::{AgentId, SessionId, Token, WorkerId};
 use crate::limits;
 use crate::model::failure_policy::Culprit;
-use crate::model::plan::{EncodedReceipt, ReceiptView};
+use crate::model::plan::{EncodedReceipt, Evidence, ReceiptView, RootStatus, StepKind, StepOutcome, StepView};
 use crate::model::worker::{
     AwaitedProcesses, Cause, Cleaning, ClosedRun, MaintenanceReason, ReasonClass, RunStage, StateKind, Step, StopOnly,
     Verdict, Worker, WorkerState,
@@ -120,6 +120,7 @@ impl Entry<'_> {
         let checks_are_outdated = super::settings_changes::checks_differ(criteria.spec, self.spec(id));
         let verdict = evaluation.verdict.clone();
         let cleaning = cleaning.clone();
+        self.record_root_failure(id, receipt.view());
         let to = self.record_receipt(id, &cleaning, receipt, evaluation);
         if let Verdict::Unhealthy(reason) = &verdict {
             self.recheck_unhealthy_host(id, cleaning.cause, reason);
@@ -129,6 +130,22 @@ impl Entry<'_> {
             self.retry_idle_check(id);
         }
         Ok(Outcome::CleaningCompleted { worker: id.clone(), run, verdict, to })
+    }
+
+    /// Records whether the worker's host could build the pool's root, if the receipt says so.
+    fn record_root_failure(&mut self, id: &WorkerId, receipt: &ReceiptView<'_>) {
+        let planned = self.spec(id).plan.steps.iter().find(|step| step.kind == StepKind::Root);
+        let failure = match receipt.steps.iter().find(|step| planned.is_some_and(|it| *it.name == *step.name)) {
+            Some(StepView { outcome: StepOutcome::DoneWithRoot(RootStatus::BuildFailed(why)), .. }) => Some(&**why),
+            Some(step) if step.outcome != StepOutcome::Skipped => (step.left > 0).then_some(step.evidence),
+            _ if planned.is_some() => return,
+            _ => None,
+        };
+
+        let failure = failure.filter(|_| self.has_feature_level(limits::ROOT_FAILURES_LEVEL)).map(Evidence::new);
+        if self.state.workers.get(id).is_some_and(|worker| worker.extensions().root_failure != failure) {
+            self.state.change_worker(id, |worker| worker.edit_extensions(|fields| fields.root_failure = failure));
+        }
     }
 
     /// Handles an agent's repeated report on `closed`, a cleaning attempt that has already ended. Returns the original
@@ -175,7 +192,7 @@ impl Entry<'_> {
         if let Some(declared) = receipt.declared {
             self.record_declaration(id, cleaning, declared);
         }
-        let evidence = evidence.map(|evidence| crate::model::plan::Evidence::new(evidence.0));
+        let evidence = evidence.map(|evidence| Evidence::new(evidence.0));
         self.set_awaited_processes(id, evidence.clone().filter(|_| is_wait));
         let source = self.receipt_source(self.state.workers.get(id).expect("the caller has found the worker"));
         let report = Some(CleaningRunReport { receipt, kept: receipt_for_storage(encoded, source), digest });

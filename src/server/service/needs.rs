@@ -57,7 +57,7 @@ pub(super) async fn list_operator_problems(
         replica.node.read(|state| {
             let now = replica.node.log_time(state);
             let Some(verdict) = pool_verdict(state, pool, now, accepts_leases) else { return };
-            needs.extend(verdict.needs.iter().map(|need| need_to_proto(state, need)));
+            needs.extend(verdict.needs.iter().chain(&state.root_needs(pool)).map(|need| need_to_proto(state, need)));
             verdicts.push((verdict.status, pool_verdict_to_proto(pool, &verdict)));
         });
     }

@@ -37,7 +37,7 @@ wget -qO /dev/null 127.0.0.1:5000/v2/ && network=host
 size=0
 [ \$(df -Pk /work | awk 'END { print \$2 }') -le 32768 ] && size=32MiB
 [ "\$(cat /begun)" = "\$(cat /prepared)" ] || echo half prepared
-echo \$(cat /last $HOME/a/name $HOME/b/name $HOME/link/name) \$network \$size \$(cat /started)
+echo \$(cat /last $HOME/a/name $HOME/b/name $HOME/link/name) \$network \$size \$(cat /started /prepared)
 END
 
   cluster 1 ''; push own:1 base 'file last whole'
@@ -102,7 +102,7 @@ check_job() {
   local name expected=whole flags=() seen
   for name in $SHOWN; do expected+=" $(cat ~/"$name"/name)"; done
   expected+=" $NETWORK $SIZE"
-  if [ "$1" = image ]; then flags=(--image "$OPEN/own:1"); else expected+=" $UPDATES"; fi
+  if [ "$1" = image ]; then flags=(--image "$OPEN/own:1"); else expected+=" $UPDATES $VERSION"; fi
 
   seen=$(remuda run -n --wait 10s "${flags[@]}" -- sh ~/gate/probe 2> ~/error)
   [[ $? != 125 || $seen ]] || return 1
@@ -165,7 +165,6 @@ repair() {
   [ ! -e ~/moved ] || mv ~/moved ~/b
   change_access; await is_settled
   check_job pool || fail "no job starts after the repair: $(< ~/error)"
-  await "remuda run -n --wait 10s -- grep -qx $VERSION /prepared"
 }
 
 # run_seed SEED: injects every fault once, in a random order.

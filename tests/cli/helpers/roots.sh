@@ -24,6 +24,9 @@ set_root() {
     ! grep "^root .*being made" <<< "$status"'
 }
 
+# Prints the error of each failed build that `remuda needs` lists.
+failed_builds() { remuda needs -o json 2> /dev/null | jq -r '.needs[]? | select(.kind == "ROOT_BUILD_FAILED").detail'; return 0; }
+
 # Prints the path of the record of the root that is ready for the next job. Fails if there is none.
 waiting_root() { grep -l ready ~/dev/agent-1/workers/default.w-1/leases/*/root/made.json; }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use remuda_daemon::locked_file::LockedFile;
-use remuda_wire::convert::root::{HOST, root_source};
+use remuda_wire::convert::root::root_source;
 use remuda_wire::image::ImageName;
 use remuda_wire::v1::RootSettings;
 use tokio::sync::watch;
@@ -80,12 +80,12 @@ pub(super) async fn rebuild_if_outdated(
     builder.roots.host().retry_inconclusive_detection()?;
     lease::check_host_supports_fresh_roots(&builder.roots)?;
 
-    // Jobs can use the previous template while a newer one is being built, if it works with the pool's settings.
+    // Jobs can use the previous template while a newer one is being built, if the pool's settings still describe it.
     let mut failed_test = None;
     if status.borrow().current.is_none()
-        && let Some(stored) = CurrentTemplate::load(&builder.roots)
+        && let Some(stored) = CurrentTemplate::load(&builder.roots).filter(|stored| stored.template.is_for(settings))
     {
-        let previous = stored.with_settings(settings);
+        let previous = CurrentTemplate { settings: settings.clone(), ..stored.clone() };
         match builder.test_template(&previous).await {
             Ok(_) => {
                 if previous != stored {
@@ -95,10 +95,6 @@ pub(super) async fn rebuild_if_outdated(
             }
             Err(error) => failed_test = Some((previous, error)),
         }
-    }
-
-    if settings.from != HOST || !settings.image.is_empty() {
-        remove_restricted_host_files(builder).await;
     }
 
     let template = up_to_date_template(builder, settings, puller, status).await;
@@ -112,22 +108,6 @@ pub(super) async fn rebuild_if_outdated(
     };
 
     adopt(builder, status, wanted).await
-}
-
-/// Removes the files that the host has restricted from the template in use, if that is a copy of the host. An error is
-/// only logged, so that the template can still be replaced.
-async fn remove_restricted_host_files(builder: &TemplateBuilder) {
-    if !CurrentTemplate::load(&builder.roots).is_some_and(|stored| stored.template.is_of_host) {
-        return;
-    }
-
-    let host = Arc::clone(builder.roots.host());
-    let control = StepControl::new(Duration::MAX, &builder.cancel);
-    let walked =
-        run_blocking(move || Ok(TemplateSource::Host.scan(&host, &control)?.remove_restricted_files(&host)?)).await;
-    if let Err(StepError::Io(error)) = walked {
-        tracing::warn!(%error, "cannot remove the host's restricted files from the previous template");
-    }
 }
 
 /// Makes `wanted` the current template if it works, or asks for a worker's trial if the builder cannot tell. The caller
@@ -199,7 +179,8 @@ async fn up_to_date_template(
     let source_lock = if settings.fetch.is_empty() { None } else { Some(record.lock(&control).await?) };
     let is_current = match &newest {
         Some(template) => {
-            let source = observe_source(host, settings, image.clone(), &record, control).await?;
+            let source =
+                observe_source(host, settings, image.clone(), &record, template.fingerprint.clone(), control).await?;
             let stored = StoredTemplate { template, is_altered: template.is_altered() };
             freshness::is_current(builder.roots.pool(), settings, &source, &stored)
         }
@@ -226,6 +207,7 @@ async fn observe_source(
     settings: &RootSettings,
     image: Option<Image>,
     record: &FetchRecord,
+    known_fingerprint: String,
     control: StepControl,
 ) -> Result<SourceState, StepError> {
     let source = match (image, TemplateSource::resolve(&settings.from, &host)) {
@@ -236,10 +218,15 @@ async fn observe_source(
     };
 
     let origin = if settings.fetch.is_empty() { None } else { record.origin()? };
+    let shown = settings.show.clone();
     run_blocking(move || {
         let scan = source.scan(&host, &control)?;
         scan.remove_restricted_files(&host)?;
+        scan.check_complete(&shown)?;
         let is_directory = matches!(source, TemplateSource::Folder(_));
+        if let Some((_, file)) = scan.latest_change.filter(|_| scan.fingerprint != known_fingerprint) {
+            tracing::info!(latest_change = %file.display(), "the source of a template has changed");
+        }
         Ok(SourceState::Files { is_directory, fingerprint: scan.fingerprint, origin })
     })
     .await

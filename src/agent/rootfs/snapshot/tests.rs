@@ -50,7 +50,7 @@ impl FakeHost {
         fs::set_permissions(self.host(path), fs::Permissions::from_mode(0o700)).unwrap();
     }
 
-    fn walk(&self, into: Option<&Path>) -> SourceWalkResult {
+    fn walk(&self, into: Option<&Path>) -> SourceScan {
         let control = StepControl::new(Duration::from_secs(60), &CancellationToken::new());
         SourceTree::host(&self.host(""), &[]).walk(into, &control).unwrap()
     }
@@ -110,7 +110,7 @@ fn removes_files_that_the_host_later_restricts() {
     // Each reported removal causes a rebuild, so files that are already absent must not count.
     for expected in [4, 0] {
         let mut removals = 0;
-        remove_restricted_files(&fake.snapshot(), &fake.walk(None).closed, || removals += 1).unwrap();
+        remove_restricted_files(&fake.snapshot(), &fake.walk(None).restricted, || removals += 1).unwrap();
         assert_eq!(removals, expected);
     }
 
@@ -120,20 +120,22 @@ fn removes_files_that_the_host_later_restricts() {
 }
 
 #[test]
-fn fingerprint_ignores_files_that_change_on_their_own() {
+fn fingerprint_covers_every_file_that_jobs_get() {
     let Some(fake) = fake_host() else { return };
     let first = fake.walk(Some(&fake.snapshot())).fingerprint;
-    for file in ["var/log/syslog", "opt/app/logs/today", "etc/resolv.conf", "usr/lib/__pycache__/x.pyc", "srv/data"] {
+    for file in
+        ["var/log/syslog", "var/tmp/service/file", "etc/resolv.conf", "var/lib/rpm/rpmdb.sqlite-shm", "srv/data"]
+    {
         fake.write(file, "more and more", 0o644);
     }
-    fake.write("opt/app/server.pid", "7", 0o644);
     assert_eq!(fake.walk(None).fingerprint, first);
 
     let mut seen = std::collections::BTreeSet::from([first]);
-    for file in
-        ["etc/app.conf", "usr/local/bin/node", "opt/go/VERSION", "opt/app/conf", "opt/go/bin/go", "opt/go/bin/run"]
-    {
-        fake.write(file, "another", 0o644);
+    let files = "etc/app.conf usr/local/bin/node opt/app/conf opt/app/logs/today opt/lint/data/rules.json \
+        opt/lint/vuln.db opt/ansible/hosts usr/bin/hostname usr/lib/__pycache__/x.pyc var/lib/gems/rake.rb";
+    // The first write may add a directory, whereas the second changes only the file.
+    for (file, text) in files.split(' ').flat_map(|file| [(file, "one"), (file, "another")]) {
+        fake.write(file, text, 0o644);
         assert!(seen.insert(fake.walk(None).fingerprint), "{file}");
     }
     for version in ["1", "2.0"] {
@@ -151,7 +153,13 @@ fn fingerprint_ignores_files_that_change_on_their_own() {
 #[test]
 fn overwriting_an_unpackaged_program_leaves_the_snapshot_unchanged() {
     let Some(fake) = fake_host() else { return };
-    let programs = ["usr/local/bin/tool", "usr/local/sbin/tool", "opt/app/bin/tool", "usr/bin/unpackaged"];
+    let programs = [
+        "usr/local/bin/tool",
+        "usr/local/sbin/tool",
+        "opt/app/bin/tool",
+        "usr/bin/unpackaged",
+        "opt/app/lib/libapp.so",
+    ];
     let large_program = format!("\x7fELF{}", " ".repeat(1 << 20));
     programs.iter().for_each(|program| fake.write(program, &large_program, 0o755));
     fake.walk(Some(&fake.snapshot()));

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{AwaitedProcesses, MaintenanceReason, Obligation, PendingMove, Worker};
 use crate::id::{JobId, PoolId, Token, WorkerId};
 use crate::model::lease::{Declaration, EnteredJob};
+use crate::model::plan::Evidence;
 use crate::model::recent_jobs::RecentJobs;
 use crate::scheduling::selector::Labels;
 use crate::store::extensions::{Extensions, extension_fields};
@@ -57,6 +58,8 @@ extension_fields! {
         17 => owes_cleaning: bool,
         /// Whether the latest cleaning only repeats the health check, and has not passed.
         18 => only_checks: bool,
+        /// Why the worker's host could not build the pool's root, according to the last cleaning that checked.
+        19 => root_failure: Option<Evidence>,
     }
 }
 

@@ -331,6 +331,13 @@ export function describeNeed(need) {
       href,
       link: "See the pool",
     }),
+    ROOT_BUILD_FAILED: () => ({
+      state: "MAINTENANCE",
+      subject,
+      text: `cannot build the root of ${pool}: ${detail}`,
+      href,
+      link: "See the pool",
+    }),
     REPLICAS_FULL: () => ({
       state: "MAINTENANCE",
       subject: pool,

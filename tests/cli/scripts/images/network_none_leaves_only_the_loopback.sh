@@ -17,7 +17,7 @@ in_image $OPEN/ci:1 "$probe" --network none
 #> unreachable lo w-1
 
 # The pool's network and allowlist apply even while its new template fails.
-set_root root.network=none 'root.prepare=["false"]'; fact root
+touch ~/system/ok; set_root 'root.prepare=["ls", "/ok"]'; rm ~/system/ok; set_root root.network=none; fact root
 #> {}has failed{}
 job "$probe"
 #> unreachable lo w-1

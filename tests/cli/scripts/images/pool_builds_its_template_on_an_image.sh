@@ -25,9 +25,8 @@ refused $BASIC/ci:1
 
 # The tag moves, and then the pool names a missing image and a directory.
 push ci:1 base 'file version two'; stop_agent; agent; when "job 'cat /version' | grep two"
-all_free; set_root root.image=$OPEN/ci:2; fact root | grep -o 'failed: .*'
-#> failed: root.image: cannot pull localhost:5000/ci:2: the registry has no such image (HTTP 404 MANIFEST_UNKNOWN)
-job 'cat /version'
-#> two
+all_free; set_root root.image=$OPEN/ci:2 cleaning.attempts=1; fact state; failed_builds
+#> Maintenance
+#> root.image: cannot pull localhost:5000/ci:2: the registry has no such image (HTTP 404 MANIFEST_UNKNOWN)
 set_root root.from=$HOME/system 'root.prepare=[]'; job 'ls /version 2> /dev/null; id -un'
 #> root

@@ -8,15 +8,15 @@
 fetching() {
   rm -rf ~/source ~/outage; dev --root ~/system
   echo "$1; cp -a $HOME/system/. $HOME/source; [ ! -e $HOME/outage ] || exit 1; echo whole > $HOME/source/last" > ~/fetch
-  set_root root.from=$HOME/source "root.fetch=['sh', '$HOME/fetch']"; touch ~/outage
+  set_root root.from=$HOME/source "root.fetch=['sh', '$HOME/fetch']" cleaning.attempts=1; touch ~/outage
 }
-retry() { set_root root.timeout=$((++attempts))m "$@"; fact root | grep -o 'failed: .*'; job 'cat /last'; }
+retry() { set_root root.timeout=$((++attempts))m "$@"; failed_builds; fact state | grep Maintenance || job 'cat /last'; }
 
 ## the source is missing, and the command skips one that exists
 fetching "[ ! -e $HOME/source ] || exit 0"; rm -r ~/source; retry; retry
-#> failed: root.fetch has failed{}
+#> root.fetch has failed{}
 #> whole
-#> failed: root.fetch has failed{}
+#> root.fetch has failed{}
 #> whole
 rm ~/outage; retry; cat ~/source/last
 #> whole
@@ -24,10 +24,10 @@ rm ~/outage; retry; cat ~/source/last
 
 ## a new command damages an existing source, which is neither used nor deleted
 fetching "rm -f $HOME/source/last"; retry "root.fetch=['sh', '$HOME/fetch', 'new']"; retry 'root.fetch=[]'
-#> failed: root.fetch has failed{}
-#> whole
-#> failed: root.from: {} may be incomplete{}
-#> whole
+#> root.fetch has failed{}
+#> Maintenance
+#> root.from: {} may be incomplete{}
+#> Maintenance
 ls ~/source/etc/passwd; rm ~/outage; retry "root.fetch=['sh', '$HOME/fetch']"
 #> {}/passwd
 #> whole
@@ -36,7 +36,7 @@ ls ~/source/etc/passwd; rm ~/outage; retry "root.fetch=['sh', '$HOME/fetch']"
 mkdir ~/share; touch ~/share/precious
 fetching "mkdir -p $HOME/source/mnt; [ ! -e $HOME/outage ] || mount --bind $HOME/share $HOME/source/mnt"
 rm -r ~/source; retry; ls ~/source/mnt
-#> failed: root.fetch has failed{}
+#> root.fetch has failed{}
 #> whole
 #> precious
 

@@ -61,17 +61,17 @@ cp /bin/true tool; remuda run . --wait 20s -- ./tool
 remuda run . --wait 20s -- ./tool $'\xe9' 2>&1 | grep -c 'needs the dynamic loader'
 #> 1
 
-## an invalid source is explained, and jobs keep their root
+## an invalid source is explained, and jobs wait
 mkdir ~/saved; touch ~/saved/manifest.json; tar -C ~/saved -cf ~/saved.tar .; echo text > ~/text
 for from in saved.tar saved/.. text missing; do
-  set_root root.from=$(realpath -m ~/$from); fact root | sed 's/.*new one has failed: //' | cut -c 1-200
+  set_root root.from=$(realpath -m ~/$from) cleaning.attempts=1; failed_builds | cut -c 1-200
 done
 #> root.from: {}saved.tar has layers, as `docker save` writes them: use `docker export`
 #> root.from: {} overlaps the agent's state_dir{}
 #> {}unpacking root.from has failed{}
 #> root.from: {}missing: No such file{}
-job 'echo works'
-#> works
+fact state
+#> Maintenance
 remuda pool update default --set root.from=debian:12 2>&1 | grep -o 'root.image. for an image'
 #> root.image` for an image
 set_root root.from=$HOME/system

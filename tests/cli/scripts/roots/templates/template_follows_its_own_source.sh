@@ -17,28 +17,39 @@ ln -sfn v2 ~/current; recheck; job 'cat /etc/version'
 cp -p ~/v1/etc/version ~/v2/etc; recheck; job 'cat /etc/version'
 #> 1
 
-## a mount in the source is reported
+## a mount in the source fails the build, unless jobs would miss nothing
 system ~/mounted; mkdir ~/mounted/{dev,opt}; mount -t tmpfs none ~/mounted/dev; mount -t tmpfs none ~/mounted/opt
-dev --root ~/mounted; free; fact root
-#> {}; the file system mounted at {}/mounted/opt is not copied
+touch ~/mounted/dev/device; dev --root ~/mounted; free; failed_builds
+touch ~/mounted/opt/tool; recheck; failed_builds; fact state
+#> root.from: {}/mounted/opt is another file system, which is not copied{}
+#> Available
+set_root 'root.prepare=["true"]' cleaning.attempts=1; failed_builds; fact state
+#> root.from: {}/mounted/opt is another file system, which is not copied{}
+#> Maintenance
+umount ~/mounted/opt; touch ~/mounted/opt/tool; recheck; failed_builds; job 'ls /opt'
+#> tool
+
+## a mount among the host's software fails the build, unless the pool shows it
+hide_unrelated_software; mkdir -m 755 /opt/tools; mount -t tmpfs -o mode=755 none /opt/tools; touch /opt/tools/lint
+dev --root ~/system; set_root root.from=host cleaning.attempts=1; failed_builds
+#> root.from: /opt/tools is another file system, which is not copied{}
+set_root 'root.show=["/opt/tools"]'; job 'ls /opt/tools'
+#> lint
 
 ## a daemon of the waiting root has its port on the host's network
-dev --root ~/system; mkdir -m 755 ~/gate
-set_root root.network=host "root.show=['$HOME/gate']" "root.start=['httpd', '-p', '127.0.0.1:8099', '-h', '/']"
-prepare="until [ -e $HOME/gate/open ]; do sleep .1; done; echo new > /version"
-remuda pool update default --set "root.prepare=['sh', '-c', '$prepare']" > /dev/null
-free; when waiting_root; touch ~/gate/open
-when 'fact root | grep -E "prepared in|failed"'; job 'wget -qO- 127.0.0.1:8099/version'
+dev --root ~/system
+set_root root.network=host "root.start=['httpd', '-p', '127.0.0.1:8099', '-h', '/']"
+when waiting_root; echo new > ~/system/version; recheck; job 'wget -qO- 127.0.0.1:8099/version'
 #> new
 
 # A template in which the daemon cannot start is still rejected.
-set_root "root.prepare=['rm', '/bin/httpd']"; job 'wget -qO- 127.0.0.1:8099/version'
+mv ~/system/bin/httpd ~; recheck; job 'wget -qO- 127.0.0.1:8099/version'; mv ~/httpd ~/system/bin; rm ~/system/version
 #> new
 
 ## a new template's daemon needs the port of one of the host's services
-WORKERS=0 dev --root ~/system; STATE=~/ports; add_agent '' ''
+system ~/ported; WORKERS=0 dev --root ~/ported; STATE=~/ports; add_agent '' ''
 busybox httpd -f -p 127.0.0.1:8098 -h ~/system & SERVERS=($!)
-set_port() { set_root "root.prepare=['sh', '-c', 'echo $1 > /port']"; }
+set_port() { echo $1 > ~/ported/port; recheck; }
 set_port 8097; set_root root.network=host "root.start=['sh', '-c', 'httpd -p 127.0.0.1:\$(cat /port)']"
 set_port 8098; fact root; job 'cat /port'
 #> {}new one has failed: {}

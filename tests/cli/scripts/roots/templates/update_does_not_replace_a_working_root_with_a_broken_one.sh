@@ -4,22 +4,22 @@
 #: timeout 240
 #: unshare
 
-retry() { set_root root.timeout=$((++attempts))m; fact root | grep -o 'failed: .*'; job 'cat /version'; }
+retry() { set_root root.timeout=$((++attempts))m; failed_builds; job 'cat /version'; }
 publish() { echo $1 > ~/version; tar -b 1 -cf $2 -C ~/system . -C ~ version; }
 
 ## an archive ends before or inside its last header
 publish 1 ~/whole.tar; cp ~/whole.tar ~/root.tar; dev --root ~/root.tar; free
 for missing in 2048 2000; do head -c -$missing ~/whole.tar > ~/cut.tar; mv ~/cut.tar ~/root.tar; retry; done
-#> failed: unpacking root.from has failed{}
+#> unpacking root.from has failed{}
 #> 1
-#> failed: unpacking root.from has failed{}
+#> unpacking root.from has failed{}
 #> 1
 
 ## an unusable download is fetched again
 publish 1 ~/served; dev --root ~/system
 set_root root.from=$HOME/fetched "root.fetch=['cp', '$HOME/served', '$HOME/fetched']"
 echo unavailable > ~/served; rm ~/fetched; retry
-#> failed: unpacking root.from has failed{}
+#> unpacking root.from has failed{}
 #> 1
 publish 2 ~/served; retry
 #> 2

@@ -18,32 +18,33 @@ diff first second && xargs < first
 fact root
 #> {}prepared in{}
 
-## a prepare that takes its time, and one that fails
+## a prepare that takes its time, and one that fails, keep jobs waiting
 mkdir -m 755 ~/gate
-remuda pool update default --set "root.show=['$HOME/gate']" \
-  --set "root.prepare=['sh', '-c', 'until [ -e $HOME/gate/open ]; do sleep .1; done; touch /new']" > /dev/null
-free; hosts
-#> # root on 1 host (..): outdated; the new root is being built
-job 'ls /new /home' 2> /dev/null | xargs
-#> /home: db
-touch ~/gate/open; when 'hosts | grep "up to date"'; job 'ls /new'
+remuda pool update default --set "root.show=['$HOME/gate']" --set cleaning.attempts=1 \
+  --set "root.prepare=['sh', '-c', 'touch /new; echo waiting; until [ -e $HOME/gate/open ]; do sleep .1; done']" > /dev/null
+when 'grep waiting ~/dev/agent-1/workers/*/kept/prepare.log'; remuda run --wait 5s -- echo ran 2>&1 | grep '^ran\|^reason'
+#> reason: NO_AVAILABLE_WORKER
+touch ~/gate/open; job 'ls /new'
 #> /new
 
-set_root 'root.prepare=["sh", "-c", "echo Unable to locate package; exit 100"]'; hosts
-#> # root on 1 host (..): outdated; building the new root failed: root.prepare has failed with 100: Unable to locate package
-job 'ls /new'
-#> /new
+set_root 'root.prepare=["sh", "-c", "echo Unable to locate package; exit 100"]'; fact state; hosts; failed_builds
+#> Maintenance
+#> # root on 1 host (..): none: root.prepare has failed with 100: Unable to locate package
+#> root.prepare has failed with 100: Unable to locate package{}
 cat ~/dev/agent-1/workers/*/kept/prepare.log
 #> Unable to locate package
-set_root 'root.prepare=["sleep", "99"]' root.timeout=1s; fact root
+set_root 'root.prepare=["sleep", "99"]' root.timeout=1s; fact evidence
 #> {}longer than root.timeout{}
-set_root 'root.prepare=[]' 'root.show=[]' root.timeout=1m
+set_root 'root.prepare=[]' 'root.show=[]' root.timeout=1m; fact state; failed_builds
+#> Available
 
 ## a busy host has not tried the new settings yet
 remuda run -- sleep 99 &> /dev/null & when_workers busy 1
-remuda pool update default --set 'root.prepare=["true"]' > /dev/null; hosts
+remuda pool update default --set 'root.prepare=["touch", "/later"]' > /dev/null; hosts
 #> # root on 1 host (..): not reported yet
-kill $!; wait $!; set_root 'root.prepare=[]'; hosts
+kill $!; wait $!; job 'ls /later'
+#> /later
+set_root 'root.prepare=[]'; hosts
 #> # root on 1 host (..): up to date
 
 ## start has run before the job comes, unless roots are made on demand
