@@ -8,6 +8,7 @@
 //!   isolation.rs  the namespaces in which the tests run
 //!   trial.rs      snapshot ─> job ─> leftovers are observed ─> return ─> snapshot
 //!   bystanders.rs runs other processes next to dirty jobs, and checks that they get no signal
+//!   neighbors.rs  runs pairs of realistic jobs, and checks that they affect neither each other nor the host
 //!   observer.rs   takes the snapshots of the host, without using the agent's code
 //! ```
 //!

@@ -36,8 +36,7 @@ const NAMESPACED_TEMP_DIRECTORIES: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", 
 /// Locations that every job shares with the host and in which any user can cause files to be created: locks, scheduled
 /// commands, mail and crash reports.
 ///
-/// Directories that an operator has opened to all users, such as a shared cache, are not listed. The pool decides about
-/// those by configuring them as extra or guarded directories.
+/// The agent's `shared_paths` are not listed, because they hold what jobs keep on purpose, such as a cache.
 const HOST_SHARED_DIRECTORIES: [&str; 5] = ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
 
 /// The locations in which even open files are removed, because they would run a command or reach the next job.

@@ -618,3 +618,17 @@ fn finds_the_open_files_of_other_users_without_the_capability_to_trace() {
     assert!(search.join().unwrap().contains(&(status.dev(), status.ino())));
     neighbor.wait().unwrap();
 }
+
+#[tokio::test]
+async fn a_file_that_is_kept_for_a_neighbor_does_not_fail_the_comparison_with_the_baseline() {
+    let Some(shared) = SharedDirectory::new("/dev/shm") else { return };
+    let file = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+    std::os::unix::fs::chown(&file, shared.bench.roots.uid(), None).unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
+    let mut neighbor = shared.start_neighbor(&format!("open F, '<', '{}'", file.path().display()));
+
+    let steps = [BASIC_STEPS.as_slice(), &[("baseline", Kind::Baseline)]].concat();
+    assert_clean(&shared.bench, &clean(&shared.bench, 8, &plan(&steps)).await);
+    assert!(file.path().exists());
+    neighbor.wait().unwrap();
+}
