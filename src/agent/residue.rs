@@ -12,7 +12,6 @@ mod attribution;
 pub(crate) mod baseline;
 mod daemons;
 mod disk;
-mod file_list;
 mod guarded;
 pub(crate) mod ipc_objects;
 pub(crate) mod listeners;

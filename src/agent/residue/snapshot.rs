@@ -32,8 +32,8 @@ use crate::directories::aside;
 use crate::host::WorkerPaths;
 use crate::host::job_access::HostWriteAccess;
 use crate::os::process::Id;
-use crate::os::{mounts, process};
-use crate::processes::ProcessSearchScope;
+use crate::os::{mounts, process, record};
+use crate::processes::{ProcessSearchScope, kept_files_record};
 
 const SOCKETS_CATEGORY: &str = "sockets";
 pub(super) const SYSV_IPC_CATEGORY: &str = "ipc";
@@ -185,7 +185,9 @@ impl HostSnapshot {
                 let mut directories: Vec<PathBuf> =
                     scope.folders.iter().map(|directory| worker_paths.extra_directory(directory)).collect();
                 directories.extend(directories::resolve_real_paths(&directories, worker_paths).unwrap_or_default());
-                let shown: Vec<PathBuf> = directories.iter().map(|directory| mounts::shown(directory).into()).collect();
+                // The entries that cleaning has kept for a neighbor are not leftovers either.
+                let mut shown: Vec<PathBuf> = record::read(&kept_files_record(worker_paths))?.unwrap_or_default();
+                shown.extend(directories.iter().map(|directory| mounts::shown(directory).into()));
                 let is_pool_directory = |thing: &str| {
                     shown.iter().any(|directory| directory.starts_with(shared_directories::strip_owner_uid(thing)))
                 };
@@ -212,15 +214,12 @@ impl HostSnapshot {
         if scope.everything && job_access != HostWriteAccess::Nothing {
             // A job running as root can write any user's files.
             let is_writable_by_job = |owner: u32| owner == user || (own.is_none() && me.is_root());
-            let listed = [
-                (CRONTABS_CATEGORY, timers::list_crontabs_and_at_jobs()?),
-                (OTHER_SCHEDULES_CATEGORY, timers::list_other_schedules()?),
-            ];
-            for (category, files) in listed {
-                snapshot.add(
-                    category,
-                    files.into_iter().filter(|file| is_writable_by_job(file.owner)).map(|file| file.shown),
-                );
+            for (category, locations) in [
+                (CRONTABS_CATEGORY, &timers::CRONTAB_LOCATIONS[..]),
+                (OTHER_SCHEDULES_CATEGORY, &timers::SCHEDULE_LOCATIONS),
+            ] {
+                let files = timers::list_files(locations)?.into_iter();
+                snapshot.add(category, files.filter(|(owner, _)| is_writable_by_job(*owner)).map(|(_, line)| line));
             }
         }
 

@@ -7,36 +7,40 @@
 //!   atjobs/a0000701c0ffee   at job 7: the last eight digits are its due time, in minutes since 1970
 //!   atjobs/=0000701c0ffee   the same job while it runs         atspool/a0000701c0ffee   its output
 //! ```
-//!
-//! Timers with a persistent unit file are listed in `unit_files`.
 
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::file_list;
-use super::file_list::{FileLocation, ListedFile, accept_any_name};
+use rustix::fs::OFlags;
 
-const fn file_location(path: &'static str, depth: u32, name_filter: fn(&[u8]) -> bool) -> FileLocation {
-    FileLocation { path, depth, name_filter }
-}
+use crate::os::mounts;
+
+/// The maximum number of bytes hashed per file, far more than any crontab needs.
+const MAX_HASHED_BYTES: u64 = 1 << 20;
+const MAX_FILES_PER_DIRECTORY: usize = 10_000;
+
+/// A file or directory, the number of directory levels to descend, and a test for the names to include.
+type Location<'a> = (&'a str, u32, fn(&[u8]) -> bool);
 
 /// The locations of crontabs and at jobs on common distributions.
-const CRONTAB_LOCATIONS: [FileLocation; 4] = [
-    file_location("/etc/crontab", 0, accept_any_name),
-    file_location("/etc/cron.d", 1, accept_any_name),
-    file_location("/var/spool/cron", 2, |name| is_pending_at_job(name) && name != b"atspool"),
-    file_location("/var/spool/at", 2, |name| is_pending_at_job(name) && name != b"spool"),
+pub(super) const CRONTAB_LOCATIONS: [Location; 4] = [
+    ("/etc/crontab", 0, |_| true),
+    ("/etc/cron.d", 1, |_| true),
+    ("/var/spool/cron", 2, |name| is_pending_at_job(name) && name != b"atspool"),
+    ("/var/spool/at", 2, |name| is_pending_at_job(name) && name != b"spool"),
 ];
 /// The locations of periodic cron and anacron scripts, other distributions' at jobs, and transient systemd timers.
-const SCHEDULE_LOCATIONS: [FileLocation; 7] = [
-    file_location("/etc/anacrontab", 0, accept_any_name),
-    file_location("/etc/cron.hourly", 1, accept_any_name),
-    file_location("/etc/cron.daily", 1, accept_any_name),
-    file_location("/etc/cron.weekly", 1, accept_any_name),
-    file_location("/etc/cron.monthly", 1, accept_any_name),
-    file_location("/var/spool/atjobs", 1, is_pending_at_job),
-    file_location("/run/systemd/transient", 1, |name| name.ends_with(b".timer")),
+pub(super) const SCHEDULE_LOCATIONS: [Location; 7] = [
+    ("/etc/anacrontab", 0, |_| true),
+    ("/etc/cron.hourly", 1, |_| true),
+    ("/etc/cron.daily", 1, |_| true),
+    ("/etc/cron.weekly", 1, |_| true),
+    ("/etc/cron.monthly", 1, |_| true),
+    ("/var/spool/atjobs", 1, is_pending_at_job),
+    ("/run/systemd/transient", 1, |name| name.ends_with(b".timer")),
 ];
 
 /// The directories that hold at jobs and the output of running ones.
@@ -48,14 +52,50 @@ const AT_JOB_TIME_DIGITS: usize = 8;
 /// The length of an at job's file name.
 const AT_JOB_NAME_LENGTH: usize = 14;
 
-/// Lists the host's crontabs and at jobs.
-pub(super) fn list_crontabs_and_at_jobs() -> io::Result<Vec<ListedFile>> {
-    file_list::list_files(&CRONTAB_LOCATIONS)
+/// Returns the owner of each file in these locations, and a line with its path and a hash of its contents. No symlink
+/// is followed. An unreadable directory gets a line too, so that it never looks empty.
+pub(super) fn list_files(locations: &[Location<'_>]) -> io::Result<Vec<(u32, String)>> {
+    let mut pending: Vec<_> =
+        locations.iter().map(|&(path, depth, test)| (Path::new(path).to_owned(), depth, test)).collect();
+    let mut found = Vec::new();
+    while let Some((path, depth, is_included)) = pending.pop() {
+        let described = fs::symlink_metadata(&path).and_then(|status| {
+            if !status.is_dir() {
+                return Ok(Some((
+                    status.uid(),
+                    if status.is_file() { content_hash(&path)? } else { "no file".to_owned() },
+                )));
+            }
+            for entry in (depth > 0)
+                .then(|| fs::read_dir(&path))
+                .transpose()?
+                .into_iter()
+                .flatten()
+                .take(MAX_FILES_PER_DIRECTORY)
+            {
+                let name = entry?.file_name();
+                pending.extend(is_included(name.as_encoded_bytes()).then(|| (path.join(name), depth - 1, is_included)));
+            }
+            Ok(None)
+        });
+        let described = described.or_else(|error| match error.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory => Ok(None),
+            ErrorKind::PermissionDenied => Ok(Some((0, "may not be read".to_owned()))),
+            _ => Err(error),
+        })?;
+        found.extend(described.map(|(owner, what)| (owner, format!("{} {what}", mounts::shown(&path)))));
+    }
+    Ok(found)
 }
 
-/// Lists the scheduled tasks that [`list_crontabs_and_at_jobs`] does not cover.
-pub(super) fn list_other_schedules() -> io::Result<Vec<ListedFile>> {
-    file_list::list_files(&SCHEDULE_LOCATIONS)
+fn content_hash(path: &Path) -> io::Result<String> {
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+    match File::options().read(true).custom_flags(flags).open(path) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok("unread".to_owned()),
+        file => {
+            Ok(blake3::Hasher::new().update_reader(file?.take(MAX_HASHED_BYTES))?.finalize().to_hex()[..16].to_owned())
+        }
+    }
 }
 
 /// Returns `true` unless a spool file is a running at job or the job counter.
@@ -91,7 +131,6 @@ fn has_fired(timer_description: &str, now: SystemTime) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::time::Duration;
 
     use super::*;
@@ -99,24 +138,28 @@ mod tests {
     #[test]
     fn does_not_list_anacron_timestamps() {
         let places = CRONTAB_LOCATIONS.iter().chain(&SCHEDULE_LOCATIONS);
-        assert!(places.clone().all(|location| !location.path.contains("anacron/")));
-        assert!(places.clone().any(|location| location.path == "/etc/cron.daily"));
-        assert!(places.clone().all(|location| !Path::new("/var/spool/anacron").starts_with(location.path)));
+        assert!(places.clone().all(|location| !location.0.contains("anacron/")));
+        assert!(places.clone().any(|location| location.0 == "/etc/cron.daily"));
+        assert!(places.clone().all(|location| !Path::new("/var/spool/anacron").starts_with(location.0)));
     }
 
     /// The file names match those that `at` and `atd` create.
     #[test]
-    fn does_not_list_running_at_jobs() {
+    fn lists_the_contents_of_pending_at_jobs_only() {
         let location = tempfile::tempdir().unwrap();
         for name in [".SEQ", "a0000701c0ffee", "=0000601c0ffee"] {
             fs::write(location.path().join(name), "").unwrap();
         }
-        let mut found = Vec::new();
-        file_list::collect_files(location.path(), 1, is_pending_at_job, &mut found).unwrap();
-        assert!(found.len() == 1 && found[0].path.ends_with("a0000701c0ffee"), "{found:?}");
-        let spools = CRONTAB_LOCATIONS.iter().filter(|location| location.path.starts_with("/var/spool/"));
+        let list = |depth| list_files(&[(location.path().to_str().unwrap(), depth, is_pending_at_job)]).unwrap();
+        let found = list(1);
+        assert!(found.len() == 1 && found[0].1.contains("/a0000701c0ffee "), "{found:?}");
+        assert_eq!((found[0].0, list(0)), (rustix::process::geteuid().as_raw(), Vec::new()));
+        fs::write(location.path().join("a0000701c0ffee"), "changed").unwrap();
+        assert_ne!(list(1), found);
+
+        let spools = CRONTAB_LOCATIONS.iter().filter(|location| location.0.starts_with("/var/spool/"));
         for (location, output) in spools.zip(["atspool", "spool"]) {
-            assert!(!(location.name_filter)(output.as_bytes()) && (location.name_filter)(b"root"), "{location:?}");
+            assert!(!(location.2)(output.as_bytes()) && (location.2)(b"root"), "{location:?}");
         }
     }
 
