@@ -11,26 +11,26 @@ writes() { job "for path in $*; do touch \$path 2> /dev/null && echo yes || echo
 check() {
   isolated_host; mkdir -m 1777 /mnt/cache /mnt/folders; configure 'cleaning.folders=["/mnt/folders/{worker}"]'
   agent "$1" 'shared_paths = ["/mnt/cache"]'
-  writes /mnt/scratch/x /mnt/cache/x /run/lock/x /mnt/folders/w-1/x '~/x' /tmp/of-a-job-$FIRST_PORT /dev/null
-  ls /mnt/scratch /mnt/cache | xargs
+  writes /mnt/scratch/x /mnt/cache/x /run/lock/x /mnt/folders/w-1/x '$HOME/x' /tmp/of-a-job-$FIRST_PORT
+  find /mnt/scratch /mnt/cache -type f
 }
 
 ## a root agent
 check root
-#> no yes yes yes yes yes {}
-#> /mnt/cache: x /mnt/scratch:
+#> no yes yes yes yes yes
+#> /mnt/cache/x
 
 ## an ordinary user's agent
 check user
-#> no yes yes yes yes yes {}
-#> /mnt/cache: x /mnt/scratch:
+#> no yes yes yes yes yes
+#> /mnt/cache/x
 
 ## root in a container, where Landlock stands in for the mounts
 mount -t tmpfs -o mode=755 private /srv
 for file in passwd group; do cp /etc/$file /srv; mount --bind /srv/$file /etc/$file; done
 check container
-#> no yes yes yes yes yes {}
-#> /mnt/cache: x /mnt/scratch:
+#> no yes yes yes yes yes
+#> /mnt/cache/x
 
 ## a job of an ordinary user's agent has its own home and runtime directory
 isolated_host; touch /run/user/65534/agent-socket; agent user

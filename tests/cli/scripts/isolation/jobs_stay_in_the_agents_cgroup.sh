@@ -8,7 +8,7 @@
 agent_in() {
   mkdir -p "$GROUP/$1"; settings
   (echo 0 > "$GROUP/$1/cgroup.procs"; as root /mnt/remuda agent --config /mnt/agent.toml 2>> ~/agent.log) &
-  AGENT=$!
+  export AGENT=$!
 }
 remove_groups() { when "find $GROUP -depth -type d -exec rmdir {} +"; }
 

@@ -10,7 +10,7 @@
 upgraded_cluster() {
   PATH=$(previous_release):$PATH isolated_host; kill $DEV; wait $DEV
   SUDO_UID=65534 remuda dev --data-dir ~/dev --base-port "$FIRST_PORT" --replicas 1 --workers 0 > ~/ready 2> ~/dev.log &
-  DEV=$!; when 'grep ready ~/ready'; REMUDA_ENDPOINTS=$(head -n 1 ~/ready); FIRST_PORT=$((FIRST_PORT + 50))
+  DEV=$!; when 'grep ready ~/ready'; export REMUDA_ENDPOINTS=127.0.0.1:$FIRST_PORT; FIRST_PORT=$((FIRST_PORT + 50))
 }
 TRY='touch /mnt/scratch/x 2> /dev/null && echo written; socat -u TCP:127.0.0.1:5432 - 2> /dev/null; echo done'
 is_refused() { remuda worker get w-1 -o json | grep -q '"isolation"'; }
