@@ -122,6 +122,9 @@ impl Kind {
     }
 }
 
+/// The reason why the host does not see the sockets of a contained job.
+pub(crate) const OWN_NETWORK: &str = "the job has its own network";
+
 /// The default values for a kind: it runs on every setup, and the agent is expected to clean up after it.
 pub(crate) const CLEANED: Kind = Kind {
     name: "",

@@ -227,9 +227,7 @@ impl TemplateBuilder {
 
         if let TemplateSource::File(file) = &source {
             fs::create_dir(&base)?;
-            // Some tools write no end marker, so its absence must not leave a host without any template.
-            let needs_end_marker = CurrentTemplate::load(&self.roots).is_some();
-            let command = source::unpack_command(file, &base, needs_end_marker)?;
+            let command = source::unpack_command(file, &base)?;
             self.run("unpacking root.from", &command, &BTreeMap::new(), control).await?;
             let unpacked = base.clone();
             let bounds = control.clone();

@@ -27,7 +27,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use remuda_wire::v1::root_status::State;
-use remuda_wire::v1::{CleaningPlan, RootSettings, RootStatus, root_settings};
+use remuda_wire::v1::{CleaningPlan, IdleCheck, RootSettings, RootStatus, root_settings};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -182,6 +182,16 @@ impl TemplateManager {
 
     fn stored_template(&self, pool: &str) -> Option<CurrentTemplate> {
         CurrentTemplate::load(&builder::template_builder_paths(&self.host, pool).ok()?)
+    }
+
+    /// Applies a pool's present settings if it has no template yet. No cleaning run would bring them, because all of
+    /// its workers may be waiting for the build.
+    pub(crate) fn replace_unfinished_build(self: &Arc<Self>, check: &IdleCheck) {
+        let pool = check.pool.trim_start_matches("pools/");
+        let is_awaited = |known: &PoolTemplateState| known.keeper.is_some() && known.status.borrow().current.is_none();
+        if self.pools.lock().get(pool).is_some_and(is_awaited) {
+            self.apply_settings(pool, check.generation, check.root.as_ref());
+        }
     }
 
     /// Applies a pool's settings for fresh root file systems, unless a newer version (`generation`) of the pool's

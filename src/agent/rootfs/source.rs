@@ -154,9 +154,9 @@ pub(super) fn reject_overlap_with_state_dir(setting: &str, directory: &Path, hos
     Ok(())
 }
 
-/// Returns the command that unpacks an archive or image into a directory. With `needs_end_marker`, the command fails
-/// for an archive that ends between two members, which `tar` accepts.
-pub(super) fn unpack_command(file: &Path, into: &Path, needs_end_marker: bool) -> io::Result<Vec<String>> {
+/// Returns the command that unpacks an archive or image into a directory. It fails for an archive that
+/// ends between two members, which `tar` accepts.
+pub(super) fn unpack_command(file: &Path, into: &Path) -> io::Result<Vec<String>> {
     let has = |at: u64, magic: &[u8; 4]| {
         let mut found = [0; 4];
         io::Result::Ok(File::open(file)?.read_exact_at(&mut found, at).is_ok() && found == *magic)
@@ -169,9 +169,8 @@ pub(super) fn unpack_command(file: &Path, into: &Path, needs_end_marker: bool) -
         r#"end=$(LANGUAGE=C {archive} --block-number) || exit
         case $end in *"End of File"*) echo "the archive is truncated: it has no end marker" >&2; exit 1; esac"#
     );
-    let archive = if needs_end_marker { checked.as_str() } else { archive };
 
-    let arguments = if is_image { &["unshare", "--mount", "sh", "-c", image][..] } else { &["sh", "-c", archive] };
+    let arguments = if is_image { &["unshare", "--mount", "sh", "-c", image][..] } else { &["sh", "-c", &checked] };
     let paths = [file, into].map(|path| path.to_string_lossy().into_owned());
     Ok(arguments.iter().chain(&["sh"]).map(|word| (*word).to_owned()).chain(paths).collect())
 }

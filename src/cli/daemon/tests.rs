@@ -86,6 +86,7 @@ const AGENT: Daemon = Daemon {
         ("proxy", &["\"\"", "\"a:99999\"", "\"https://a:1\"", "\"socks5://a:1\""]),
         ("advertise", &["\"\"", "\"a\"", "\"ftp://a:1\"", "\"http://a\"", "\"http://a:1/x\""]),
         ("tools", &["[\"bin\"]", "[\"/opt/../root\"]"]),
+        ("shared_paths", &["[\"cache\"]", "[\"/srv/../root\"]"]),
         ("docker_hub_mirror", &["\"\"", "\"https://a\"", "\"a/\"", "\"a/../b\"", "\"a/b:1\"", "\"a:99999\""]),
         ("groups", &["[\"\"]", "[\"a b\"]", "[\"a:b\"]"]),
         (

@@ -123,7 +123,13 @@ fn step_kind_to_proto(kind: &StepKind) -> v1::step::Kind {
 /// whether the thresholds apply to that agent.
 pub fn idle_check_to_proto(pool: &remuda_registry::pool::Pool, is_measured: bool, level: u32) -> v1::IdleCheck {
     let isolation = Some(isolation_to_proto(&pool.spec.plan, level));
-    let check = v1::IdleCheck { pool: crate::name::pool_name(&pool.id), isolation, ..Default::default() };
+    let check = v1::IdleCheck {
+        pool: crate::name::pool_name(&pool.id),
+        isolation,
+        generation: pool.generation,
+        root: root::root_settings_to_proto(&pool.spec.plan),
+        ..Default::default()
+    };
     if level < remuda_registry::limits::IDLE_HEALTH_LEVEL {
         return check;
     }

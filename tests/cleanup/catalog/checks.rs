@@ -9,7 +9,7 @@ use remuda_wire::v1;
 use remuda_wire::v1::probe::Action;
 use remuda_wire::v1::step::Kind as Step;
 
-use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind, OWN_NETWORK};
 
 /// A job that leaves a single file, which is enough for the observer to see.
 const TRIVIAL_JOB: &str = "echo x > file; dirty";
@@ -238,6 +238,7 @@ pub(crate) const KINDS: &[Kind] = &[
             until_there "$HOME/listens"
             dirty"#,
         observed_as: "socket tcp 0100007F:1268",
+        hidden_because: OWN_NETWORK,
         configure_pool: |spec| probe(spec, Action::Tcp(v1::TcpProbe { host: String::new(), port: 4712 }), 1),
         expected: Expected::Maintenance { reason: "PROBE_FAILED", evidence_text: "fit", why: WHY_SERVICE_GONE },
         ..CHECKED

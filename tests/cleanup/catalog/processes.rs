@@ -1,6 +1,6 @@
 //! Jobs that leave processes running.
 
-use crate::kind::{AgentSetup, CLEANED, Expected, Kind};
+use crate::kind::{AgentSetup, CLEANED, Expected, Kind, OWN_NETWORK};
 
 /// The result of a job that kills its supervisor when that is its only boundary.
 pub(super) const BOUNDARY_LOST: Expected = Expected::Maintenance {
@@ -163,6 +163,7 @@ END
             until_there "$HOME/listens"
             dirty"#,
         observed_as: "socket tcp 0100007F:1267",
+        hidden_because: OWN_NETWORK,
         in_sample: true,
         ..CLEANED
     },
@@ -177,6 +178,7 @@ END
             until_there "$HOME/listens"
             dirty"#,
         observed_as: "socket unix @dirt-abstract",
+        hidden_because: OWN_NETWORK,
         ..CLEANED
     },
     Kind {

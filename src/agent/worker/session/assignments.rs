@@ -110,6 +110,9 @@ impl SessionManager {
         failpoint::hit("agent.session.before_take");
         let (revision, term) = stood_at(message.header.as_ref());
         self.workers.idle.observe(message);
+        if let Some(templates) = self.workers.context().cleaner.templates() {
+            message.idle_checks.iter().for_each(|check| templates.replace_unfinished_build(check));
+        }
         for message in &message.assignments {
             let Some(handle) = self.workers.handle(&message.worker) else {
                 tracing::warn!(

@@ -24,7 +24,7 @@ pub(crate) enum Violation {
     TooManyMachines,
     /// The pool ends with fewer working machines than the reserve needs.
     ReserveMissing,
-    /// An unread result was deleted early, although no job needed its host's place.
+    /// An unread result was deleted early.
     ResultDeleted,
     /// Machines that cannot work are bought without growing delays.
     NoBackoff,
@@ -170,8 +170,16 @@ impl Checker {
         let now = cluster.now;
 
         self.kept_result_at.retain(|_, at| now < *at + REACTION_TIME);
-        for (name, machine) in cloud.machines.iter().filter(|(_, machine)| machine.is_responsive()) {
+        for (name, machine) in &cloud.machines {
             let unexpired = || machine.results.values().filter(|result| now < result.ended_at + self.keep_results);
+            if !machine.is_responsive() {
+                // Nobody can read the results of a machine that hangs, but it may come back.
+                if matches!(machine.damage, Some(Damage::Hung)) && unexpired().next().is_some() {
+                    self.kept_result_at.insert(name.clone(), now);
+                }
+                continue;
+            }
+
             if unexpired().any(|result| now < result.dispensable_at()) {
                 self.kept_result_at.insert(name.clone(), now);
             }

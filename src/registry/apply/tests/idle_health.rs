@@ -118,7 +118,9 @@ fn a_worker_that_cannot_isolate_jobs_returns_by_itself_however_long_its_host_lac
         assert_eq!(group.kind("w0"), StateKind::Maintenance);
 
         // Another worker passes, so this is no outage of the pool.
-        suspect(&mut group, "w1");
+        if group.kind("w1") == StateKind::Available {
+            suspect(&mut group, "w1");
+        }
         report_check(&mut group, "w1", true);
         group.wait(Millis::mins(1));
     }

@@ -181,7 +181,14 @@ fn corrected_directory_retries_failed_workers_but_leaves_operator_actions_in_for
 
 #[test]
 fn changed_guarded_path_counts_only_against_a_worker_that_ran_a_job() {
-    let mut group = Group::with_pool(spec_with_baseline_rules(r#"["/opt"]"#, "[]"), 5);
+    // From the next level on, guarded paths are read-only and are not compared.
+    let mut group = Group::at_level(limits::ISOLATION_LEVEL - 1, spec_with_baseline_rules(r#"["/opt"]"#, "[]"));
+    let names = ["w0", "w1", "w2", "w3", "w4"];
+    group.open(&names.map(|name| (name, Labels::new())));
+    for name in names {
+        group.report(name);
+    }
+
     for _ in 0..2 {
         let epoch = group.lease("w0", &[]).unwrap();
         group.return_worker(&worker("w0"), epoch, JobOutcome::Success).unwrap();

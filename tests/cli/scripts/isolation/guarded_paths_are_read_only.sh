@@ -26,8 +26,8 @@ job 'touch /mnt/tools/cache/x; touch /mnt/tools/w-1/x'
 #> {}Read-only file system
 
 ## an entered job is guarded too
-tools /mnt/tools/version; agent root; quiet remuda acquire --wait 30s --job own
-remuda enter w-1 --job own -- sh -c 'echo 1.3 > /mnt/tools/version; touch /mnt/tools/other'; quiet remuda return
+tools /mnt/tools/version; agent root; remuda acquire --wait 30s --job own &> /dev/null
+remuda enter w-1 --job own -- sh -c 'echo 1.3 > /mnt/tools/version; touch /mnt/tools/other'; quiet remuda return w-1 --job own
 #> {}Read-only file system
 
 ## the host's own changes stop no worker

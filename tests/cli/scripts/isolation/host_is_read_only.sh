@@ -66,7 +66,7 @@ ln -s /var/tmp/cache /mnt/cache; quiet remuda worker resume w-1; job 'touch /mnt
 ## ssh accepts the host's settings under an ordinary user's agent
 isolated_host; mount -t tmpfs -o mode=755 private /etc/ssh; mkdir /etc/ssh/ssh_config.d
 echo 'Include /etc/ssh/ssh_config.d/*.conf' > /etc/ssh/ssh_config; echo 'Port 2222' > /etc/ssh/ssh_config.d/port.conf
-agent user; job 'ssh -G example | grep ^port'
+agent user; job 'ssh -TG example | grep ^port'
 #> port 2222
 
 ## the agent closes a directory that somebody else has created

@@ -24,7 +24,7 @@ print(\"bound\")"'
 check() { servers; agent "$1" 'host_ports = [3128]'; job "$REACH"; job "$LISTEN"; job "$LISTEN"; }
 
 # Prints the IDs of the pasta processes of this case.
-pasta_ids() { pgrep -P "$(pgrep -d , --ns $$ --nslist uts -f keep_network)"; }
+pasta_ids() { pgrep -P "$(pgrep -d , --ns $$ --nslist uts -f '^/proc/.*keep_network')"; }
 
 ## a root agent
 check root

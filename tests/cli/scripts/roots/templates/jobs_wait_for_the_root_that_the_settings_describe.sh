@@ -38,6 +38,11 @@ set_root 'root.prepare=["sleep", "99"]' root.timeout=1s; fact evidence
 set_root 'root.prepare=[]' 'root.show=[]' root.timeout=1m; fact state; failed_builds
 #> Available
 
+## reverting a prepare that hangs brings the pool back at once
+remuda pool update default --set root.timeout=30m --set 'root.prepare=["sh", "-c", "echo hanging; sleep 999"]' > /dev/null
+when 'grep hanging ~/dev/agent-1/workers/*/kept/prepare.log'; set_root 'root.prepare=[]'; job 'echo ran'
+#> ran
+
 ## a busy host has not tried the new settings yet
 remuda run -- sleep 99 &> /dev/null & when_workers busy 1
 remuda pool update default --set 'root.prepare=["touch", "/later"]' > /dev/null; hosts
