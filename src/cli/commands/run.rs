@@ -187,6 +187,8 @@ pub(super) async fn acquire_worker(
 
     let acquire = async |asked: &_| client.acquire_reachable(asked, |_| ()).await;
     let lease = leases::acquire_under_free_name(client, &request, 1, wanted, acquire).await?;
+    // A pull can take minutes, in which the user's other commands must be able to find the lease.
+    let _stored = (*root != RootOptions::default()).then(|| LeaseFileGuard::new(lease.key()));
     let (lease, _) = prepare_roots_or_return(client, &request, vec![(lease, remuda_wire::v1::Lease::default())], root)
         .await?
         .remove(0);

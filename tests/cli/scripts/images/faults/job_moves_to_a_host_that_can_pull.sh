@@ -48,6 +48,6 @@ refused localhost:5009/ci:1; grep -c moving ~/error; all_free
 #> 1
 
 ## an image that is too large for one host, in a pool with unique job ids
-two_hosts 'image_bytes = "1MiB"'; remuda pool update default --set lease.unique_job_ids=true > /dev/null
+two_hosts 'image_bytes = 1048576'; remuda pool update default --set lease.unique_job_ids=true > /dev/null
 moves remuda run -n --job once --wait 1m --image $OPEN/ci:1 -- cat /v; all_free
 #> pulled
