@@ -77,7 +77,8 @@ class JsonServer(ThreadingHTTPServer):
 
 class Farm(Dev):
     def __init__(self, *flags, **options):
-        super().__init__(*flags, **options)
+        # The CI systems of these tests listen on loopback ports that are chosen after the cluster has started.
+        super().__init__(*flags, **{"REMUDA_AGENT__NETWORK": "host"} | options)
         for name in ["GITEA_TOKEN", "GITHUB_TOKEN", "BUILDKITE_AGENT_TOKEN"]:
             self.environment.pop(name, None)
 
