@@ -32,6 +32,9 @@ use crate::os::kernel;
 /// so it cannot clash with a user's network.
 const JOB_IP_ADDRESS: &str = "192.0.0.2";
 const GATEWAY_ADDRESS: &str = "192.0.0.1";
+/// The gateway's hardware address. Older releases of pasta would copy that of the host's interface, and fail if it has
+/// none, as with WireGuard and other VPNs.
+const GATEWAY_MAC_ADDRESS: &str = "9a:55:9a:55:9a:55";
 /// The address that stands in for a resolver on the host's loopback interface, such as systemd-resolved.
 const RESOLVER_ADDRESS: &str = "192.0.0.3";
 /// The options that stop pasta from forwarding ports to the host's loopback interface and mapping the gateway to it.
@@ -102,7 +105,8 @@ impl NetworkConfig {
     pub(crate) fn start_pasta(&self, namespace: &File, (uid, gid): (u32, u32)) -> io::Result<Pasta> {
         let missing = || io::Error::other("package passt is missing: install it, or set root.network = \"host\"");
         let mut pasta = Command::new(find_pasta().ok_or_else(missing)?);
-        pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0"]).args(PASTA_ISOLATION_OPTIONS);
+        pasta.args(["--config-net", "--quiet", "--ns-ifname", "eth0", "--mac-addr", GATEWAY_MAC_ADDRESS]);
+        pasta.args(PASTA_ISOLATION_OPTIONS);
         if let Some(interface) = &self.interface {
             pasta.args(["--address", JOB_IP_ADDRESS, "--netmask", "29", "--gateway", GATEWAY_ADDRESS]);
             // Forward DNS only if needed, because older releases rewrite all responses from the host's first resolver

@@ -47,6 +47,11 @@ servers; ip link set lan down; agent user 'host_ports = [3128]'; job "$REACH"; i
 #> none proxy none
 #> none proxy mirror
 
+## a host whose only route is a VPN, which has no hardware address
+servers; ip link delete lan; ip tuntap add dev vpn mode tun; ip address add 10.9.0.1/24 dev vpn; ip link set dev vpn up
+agent root; job "$REACH"
+#> none none mirror
+
 ## a forwarded connection is not root's
 isolated_host; agent root "host_ports = [${REMUDA_ENDPOINTS##*:}]"
 job "REMUDA_ENDPOINTS=$REMUDA_ENDPOINTS /mnt/remuda pool list 2>&1 | grep -o -m 1 TOKEN_NEEDED"
