@@ -101,6 +101,8 @@ fn prepare() -> Result<()> {
         "{INSIDE_SANDBOX_VAR} is set, but this process is not inside the harness's sandbox"
     );
     run_tool(&format!("mount -t tmpfs -o mode=755 remuda-jepsen {SCRATCH_MOUNT}"))?;
+    // As under systemd, an unmounted disk must also leave the mount namespaces that agents have created.
+    run_tool(&format!("mount --make-shared {SCRATCH_MOUNT}"))?;
     // libfaketime keeps shared memory here, and leaks it when a process is killed.
     run_tool("mount -t tmpfs -o mode=1777 remuda-jepsen /dev/shm")?;
     // Hide the claims of other harnesses' agents, which use the same state paths and would treat each other's user ids
