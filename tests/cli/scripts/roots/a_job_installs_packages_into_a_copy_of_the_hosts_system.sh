@@ -32,6 +32,6 @@ chmod 600 /opt/tool; set_root root.timeout=20m; when 'fact root | grep failed'; 
 umount --lazy $blocked; chmod 644 /opt/tool; set_root root.timeout=21m; job 'cat /opt/tool'
 #> restored
 
-# A restricted file also disappears while the template only stands in for another source.
-chmod 600 /opt/tool; set_root root.from=$HOME/missing; when 'fact root | grep failed'; job 'test -e /opt/tool'
-#> [exit 1]
+# The copy of the host does not stand in for another source.
+set_root root.from=$HOME/missing cleaning.attempts=1; when '[ "$(fact state)" = Maintenance ]'; failed_builds
+#> root.from: {}/missing{}

@@ -27,11 +27,11 @@ remuda pool update default --set root.from=/ 2>&1 | grep -o 'must not be /'
 #> must not be /
 ln -s / ~/top
 for setting in root.from="$HOME"{/top,,/dev/agent-1/workers}; do
-  set_root root.from=$HOME/system "$setting"; fact root | grep -o 'failed: root.[a-z]*:\|state_dir' | xargs
+  set_root "$setting" cleaning.attempts=1; failed_builds | grep -o '^root.[a-z]*:\|state_dir' | xargs
 done
-#> failed: root.from: state_dir
-#> failed: root.from: state_dir
-#> failed: root.from: state_dir
+#> root.from: state_dir
+#> root.from: state_dir
+#> root.from: state_dir
 set_root root.from=$HOME/system "root.show=['$HOME/dev']"; fact state; fact evidence
 #> Maintenance
 #> root.show: {} overlaps the agent's state_dir{}
