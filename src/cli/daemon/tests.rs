@@ -87,6 +87,7 @@ const AGENT: Daemon = Daemon {
         ("advertise", &["\"\"", "\"a\"", "\"ftp://a:1\"", "\"http://a\"", "\"http://a:1/x\""]),
         ("tools", &["[\"bin\"]", "[\"/opt/../root\"]"]),
         ("shared_paths", &["[\"cache\"]", "[\"/srv/../root\"]"]),
+        ("host_ports", &["[0]", "[65536]", "[-1]", "[\"3128\"]"]),
         ("docker_hub_mirror", &["\"\"", "\"https://a\"", "\"a/\"", "\"a/../b\"", "\"a/b:1\"", "\"a:99999\""]),
         ("groups", &["[\"\"]", "[\"a b\"]", "[\"a:b\"]"]),
         (

@@ -117,11 +117,13 @@ fn a_worker_that_cannot_isolate_jobs_returns_by_itself_however_long_its_host_lac
         group.report_with("w0", receipt).unwrap();
         assert_eq!(group.kind("w0"), StateKind::Maintenance);
 
-        // Another worker passes, so this is no outage of the pool.
-        if group.kind("w1") == StateKind::Available {
-            suspect(&mut group, "w1");
+        // The other workers pass, so this is no outage of the pool.
+        for name in ["w1", "w2"] {
+            if group.kind(name) == StateKind::Available {
+                group.ok(Command::RecheckWorker { worker: worker(name), token: group.row(name).token });
+            }
+            group.report(name);
         }
-        report_check(&mut group, "w1", true);
         group.wait(Millis::mins(1));
     }
     group.report("w0");
