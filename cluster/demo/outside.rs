@@ -36,6 +36,10 @@ impl HostSnapshot {
         let mut processes = BTreeMap::new();
         for process in procfs::process::all_processes()?.flatten() {
             let Ok(stat) = process.stat() else { continue };
+            // The demo adopts orphans. Those that have exited remain only because it does not reap them.
+            if stat.state == 'Z' && stat.ppid == std::process::id().cast_signed() {
+                continue;
+            }
             let line = process.cmdline().map(|c| c.join(" ")).unwrap_or_default();
             let line = if line.is_empty() { format!("[{}]", stat.comm) } else { line };
             processes.insert((stat.pid, stat.starttime), ProcessInfo { parent: stat.ppid, line });

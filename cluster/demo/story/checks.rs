@@ -85,6 +85,10 @@ pub(super) fn replicas_agree(cli: &Cli, killed: &str, verdict: &mut Verdict) -> 
 /// Checks the process table and the directories directly, without trusting the agents' receipts.
 pub(super) fn nothing_is_left(directories: &Directories, before: &HostSnapshot, verdict: &mut Verdict) -> Result<()> {
     let has_pid_namespace = std::env::var_os(crate::INSIDE).is_some();
+    // A worker's private network ends just after its agent. If this times out, the check below lists what remains.
+    let _ = wait_for("the workers' networks to end", DELETION_TIMEOUT, || {
+        Ok(HostSnapshot::now(&[])?.new_processes(before, has_pid_namespace, &directories.data).is_empty().then_some(()))
+    });
     let after = HostSnapshot::now(&[&directories.shared])?;
     let processes = after.new_processes(before, has_pid_namespace, &directories.data);
     let scope = if has_pid_namespace { "any new process" } else { "descendants, marks and working directories" };
