@@ -68,7 +68,7 @@ pub(super) fn is_disk_space_low(directory: impl AsFd) -> bool {
     })
 }
 
-/// What to do with an entry of a directory that jobs share.
+/// The action to take for an entry of a directory that jobs share.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Selection {
     /// Remove the entry. A directory stays if something in it is kept.

@@ -29,7 +29,7 @@ const SETTING_OF_FIRST_NETWORK: &str = "/proc/sys/net/core/netdev_max_backlog";
 /// Something that a host lacks for isolating jobs.
 #[derive(Debug)]
 pub struct Shortfall {
-    /// What jobs do not get, and how to provide it.
+    /// A description of the missing isolation and its fix.
     pub problem: String,
     /// The line for the agent's settings that accepts the weaker isolation.
     pub setting: &'static str,

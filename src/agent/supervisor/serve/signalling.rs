@@ -78,7 +78,7 @@ impl Supervisor {
         self.teardown = Some(teardown);
     }
 
-    /// Returns the teardown during which the main process has just exited, whoever began it. Returns `None` if the job
+    /// Returns the teardown that was in progress when the main process exited. Returns `None` if the job
     /// has ended by itself. `signal` is the number of the signal that killed it, if any.
     pub(super) fn teardown_at_exit(&mut self, signal: i32) -> Option<Teardown> {
         // The signals of a host that shuts down, and of Ctrl-C at a terminal, reach the job directly.
