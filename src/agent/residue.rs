@@ -20,7 +20,6 @@ pub(crate) mod reported;
 mod shared_directories;
 mod snapshot;
 mod timers;
-mod unit_files;
 mod units;
 
 pub(crate) use snapshot::SnapshotScope;

@@ -4,8 +4,7 @@
 //! started a container. An idle `sshd` is therefore ruled out, and the change can be attributed to the job with
 //! confidence.
 //!
-//! A service that started during the job may have started a container, unless it started because of the job: the job
-//! installed it, or requested the container through it.
+//! A service that started during the job may have started a container, unless the job requested the container through it.
 //!
 //! ```text
 //!   before a job: units and their CPU times ──> kept/activity ──┐
@@ -24,14 +23,14 @@ use std::{fs, io};
 use remuda_daemon::io_errors::ignore_not_found;
 use serde::{Deserialize, Serialize};
 
+use super::daemons;
 use super::units::{RunningUnit, UnitKind, UnitPaths};
-use super::{daemons, unit_files};
 use crate::host::WorkerPaths;
 use crate::os::{process, record};
 
 /// The directory in which systemd records when each timer last fired, even if its service has since exited.
 const TIMER_STAMP_DIRECTORY: &str = "/var/lib/systemd/timers";
-/// The services that update a host's packages automatically, and may thereby install unit files and scripts.
+/// The services that update a host's packages automatically, and may thereby install cron scripts.
 const UPDATE_SERVICES: [&str; 4] = ["apt-daily-upgrade", "dnf-automatic", "dnf5-automatic", "transactional-update"];
 
 /// The CPU time used by each of the host's systemd units before a job started.
@@ -84,15 +83,9 @@ impl HostActivity {
         Ok(Self { units: directories.units()?, before: None })
     }
 
-    /// Returns the systemd units that a job may have started: containers, transient units, and services installed
-    /// during the job.
+    /// Returns the systemd units that a job may have started, which are the containers and transient units.
     pub(super) fn job_startable_units(&self) -> impl Iterator<Item = &String> {
-        let is_candidate = move |(name, unit): &(&String, &RunningUnit)| match unit.kind {
-            UnitKind::Requested => true,
-            UnitKind::Service => self.was_installed_during_job(Path::new("/"), name),
-            UnitKind::Session => false,
-        };
-        self.units.iter().filter(is_candidate).map(|(name, _)| name)
+        self.units.iter().filter(|(_, unit)| unit.kind == UnitKind::Requested).map(|(name, _)| name)
     }
 
     /// Returns the systemd units that may have started the container or unit `requested`, if the job did not. These are
@@ -112,11 +105,6 @@ impl HostActivity {
         self.units.iter().filter(is_suspect).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns `true` if this unit is an installed service, rather than a session, container or transient unit.
-    pub(super) fn is_service(&self, name: &str) -> bool {
-        self.units.get(name).is_some_and(|unit| unit.kind == UnitKind::Service)
-    }
-
     /// Returns the automatic package updates that ran during the job, which may account for newly installed files.
     pub(super) fn automatic_updates(&self) -> Vec<String> {
         self.package_updates_recorded_in(Path::new(TIMER_STAMP_DIRECTORY))
@@ -125,16 +113,11 @@ impl HostActivity {
     fn package_updates_recorded_in(&self, timer_stamp_directory: &Path) -> Vec<String> {
         let Some(before) = &self.before else { return Vec::new() };
         let is_update = |name: &str| UPDATE_SERVICES.iter().any(|update| name.contains(update));
-        let has_fired = |entry: &fs::DirEntry| {
-            entry
-                .metadata()
-                .and_then(|found| found.modified())
-                .is_ok_and(|timer_stamp_directory| timer_stamp_directory >= before.at)
-        };
-        let timer_stamp_directory =
-            fs::read_dir(timer_stamp_directory).into_iter().flatten().flatten().filter(has_fired);
-        let timer_stamp_directory = timer_stamp_directory.filter_map(|entry| entry.file_name().into_string().ok());
-        before.used.keys().cloned().chain(timer_stamp_directory).filter(|name| is_update(name)).collect()
+        let has_fired =
+            |entry: &fs::DirEntry| entry.metadata().and_then(|it| it.modified()).is_ok_and(|at| at >= before.at);
+        let stamps = fs::read_dir(timer_stamp_directory).into_iter().flatten().flatten().filter(has_fired);
+        let stamps = stamps.filter_map(|entry| entry.file_name().into_string().ok());
+        before.used.keys().cloned().chain(stamps).filter(|name| is_update(name)).collect()
     }
 
     fn was_active(&self, name: &str, unit: &RunningUnit) -> bool {
@@ -146,24 +129,12 @@ impl HostActivity {
         self.before.as_ref().is_some_and(|before| !before.used.contains_key(name))
     }
 
-    /// Returns `true` if this service started during the job and its unit file is new too.
-    fn was_installed_during_job(&self, root: &Path, name: &str) -> bool {
-        let service = name.rsplit('/').next().filter(|service| service.ends_with(".service"));
-        let (Some(before), Some(service)) = (&self.before, service) else { return false };
-        name.starts_with("system.slice/")
-            && !acts_only_on_request(name)
-            && self.started_during_job(name)
-            && unit_files::is_installed_since(root, service, before.at)
-    }
-
     /// Returns `true` if the service `name`, which started during a job, appears to have acted only on that job's
     /// behalf. It then does not count as an independent cause of the new container or unit `requested`. `root` is the
     /// host's root directory.
     fn started_for_job(&self, root: &Path, name: &str, requested: &str) -> bool {
         let Some(before) = &self.before else { return false };
-        acts_only_on_request(name)
-            || daemons::started_container_on_request(root, name, requested, before.at)
-            || self.was_installed_during_job(root, name)
+        acts_only_on_request(name) || daemons::started_container_on_request(root, name, requested, before.at)
     }
 }
 
@@ -191,15 +162,10 @@ impl HostActivity {
         Self { units: BTreeMap::from([(name.to_owned(), session)]), ..Self::for_test() }
     }
 
-    /// Returns the activity of a host that is updating its packages and running this service and this container.
-    pub(super) fn during_update_for_test(service: &str, container: &str) -> Self {
-        let units = [(service, UnitKind::Service), (container, UnitKind::Requested)];
-        let units = units.map(|(name, kind)| (name.to_owned(), RunningUnit { kind, used: Some(1) }));
-        let idle = Self::for_test();
-        // List the service as already running, because a newly started one could have started the container.
-        let used = ["system.slice/apt-daily-upgrade.service", service].map(|name| (name.to_owned(), Some(1)));
-        let before = idle.before.map(|before| UnitCpuTimes { used: used.into(), ..before });
-        Self { units: units.into(), before }
+    /// Returns the activity of a host that is updating its packages.
+    pub(super) fn during_update_for_test() -> Self {
+        let used = [("system.slice/apt-daily-upgrade.service".to_owned(), Some(1))].into();
+        Self { before: Self::for_test().before.map(|before| UnitCpuTimes { used, ..before }), ..Self::default() }
     }
 }
 
@@ -241,16 +207,6 @@ mod tests {
         assert_eq!(unknown.units_that_may_have_started("docker/1"), ["session-1.scope", "session-2.scope"]);
     }
 
-    /// Creates the root directory of a systemd host that contains these newly created files.
-    fn host(files: &[&str]) -> tempfile::TempDir {
-        let host = tempfile::tempdir().unwrap();
-        for file in files.iter().chain(&["run/systemd/system/x"]) {
-            fs::create_dir_all(host.path().join(file).parent().unwrap()).unwrap();
-            fs::write(host.path().join(file), "").unwrap();
-        }
-        host
-    }
-
     #[test]
     fn docker_started_by_the_job_is_not_blamed_for_its_containers() {
         let id = "0123456789abcdef".repeat(4);
@@ -262,8 +218,8 @@ mod tests {
             (&container[..], UnitKind::Requested, 5),
         ];
         let begun = activity(&now, &[]);
-        let docker = "usr/lib/systemd/system/docker.service";
-        let host = host(&[docker, &format!("var/lib/docker/containers/{id}/config.v2.json")]);
+        let host = tempfile::tempdir().unwrap();
+        fs::create_dir_all(host.path().join("var/lib/docker/containers").join(id)).unwrap();
         if fs::metadata(host.path()).unwrap().created().is_err() {
             return crate::host::fixtures::skip("the filesystem does not say when a folder was made");
         }
@@ -273,25 +229,7 @@ mod tests {
         let before = begun.before.clone().map(|before| UnitCpuTimes { at: later, ..before });
         let restarted = HostActivity { before, ..begun };
         let services = ["system.slice/containerd.service", "system.slice/docker.service"];
-        fs::write(host.path().join("usr/lib/systemd/system/containerd.service"), "").unwrap();
         assert_eq!(restarted.units_that_may_have_started_in(host.path(), &container), services);
-    }
-
-    #[test]
-    fn service_installed_during_the_job_is_not_a_possible_starter() {
-        let now =
-            [("system.slice/new.service", UnitKind::Service, 5), ("system.slice/old.service", UnitKind::Service, 5)];
-        let host = host(&["etc/systemd/system/new.service", "usr/lib/systemd/system/old.service"]);
-        let running = activity(&now, &[("system.slice/old.service", 5)]);
-        let installed =
-            |activity: &HostActivity| now.map(|(name, ..)| activity.was_installed_during_job(host.path(), name));
-        assert_eq!(
-            installed(&running),
-            [true, false],
-            "a service that ran before the job belongs to the host, even after an update"
-        );
-        assert_eq!(running.units_that_may_have_started_in(host.path(), "docker/1"), [""; 0]);
-        assert_eq!(installed(&HostActivity { before: None, ..running }), [false; 2]);
     }
 
     #[test]

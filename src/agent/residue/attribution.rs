@@ -8,14 +8,14 @@
 //! * Temporary files may come from any program of the agent's user, and harmless commands such as `java -version` leave
 //!   them. They are only reported.
 //! * Containers and units may come from logged-in users, or from services that started on their own during the job.
-//! * Services and cron scripts may come from the host's automatic package updates.
+//! * Cron scripts may come from the host's automatic package updates.
 //!
 //! ```text
 //!   in use by a live process                                 ignored
 //!   another worker's lease is open                           unattributed
 //!   a temporary file                                         unattributed
 //!   a container or unit that others may have started         unattributed
-//!   a service or timer, and the host was updated             unattributed
+//!   a timer, and the host was updated                        unattributed
 //!   anything else                                            residue
 //! ```
 //!
@@ -83,9 +83,6 @@ fn attribute_with_activity(
     let mut others = BTreeSet::new();
     for difference in doubtful.into_iter().filter(|difference| !in_use.contains(&difference.thing)) {
         let suspects = match difference.subject.as_str() {
-            snapshot::SYSTEMD_UNITS_CATEGORY if activity.is_service(&difference.thing) => {
-                [activity.units_that_may_have_started(&difference.thing), activity.automatic_updates()].concat()
-            }
             snapshot::SYSTEMD_UNITS_CATEGORY => activity.units_that_may_have_started(&difference.thing),
             snapshot::CRONTABS_CATEGORY | snapshot::OTHER_SCHEDULES_CATEGORY => activity.automatic_updates(),
             _ => Vec::new(),
@@ -226,24 +223,14 @@ mod tests {
     }
 
     #[test]
-    fn host_update_explains_new_services_but_not_containers() {
+    fn host_update_explains_new_cron_scripts_but_not_containers() {
         let bench = TestHost::uncontained(&["cgroup"]);
-        let service = "system.slice/new.service";
-        let container = "docker/1";
         let attribute_one = |subject: &str, thing: &str| {
-            attribute_one(
-                &bench.roots,
-                difference(subject, thing),
-                HostActivity::during_update_for_test(service, container),
-            )
+            attribute_one(&bench.roots, difference(subject, thing), HostActivity::during_update_for_test())
         };
-        for (subject, thing) in
-            [(snapshot::OTHER_SCHEDULES_CATEGORY, "/etc/cron.daily/new 0"), (snapshot::SYSTEMD_UNITS_CATEGORY, service)]
-        {
-            let found = attribute_one(subject, thing);
-            assert!(found.residue.is_empty() && found.unattributed.len() == 1, "{found:?}");
-        }
-        assert_eq!(attribute_one(snapshot::SYSTEMD_UNITS_CATEGORY, container).residue.len(), 1);
+        let found = attribute_one(snapshot::OTHER_SCHEDULES_CATEGORY, "/etc/cron.daily/new 0");
+        assert!(found.residue.is_empty() && found.unattributed.len() == 1, "{found:?}");
+        assert_eq!(attribute_one(snapshot::SYSTEMD_UNITS_CATEGORY, "docker/1").residue.len(), 1);
     }
 
     #[test]
