@@ -55,7 +55,7 @@ mod folder_aside;
 mod ipc;
 mod marker;
 mod outside_processes;
-mod owned_files;
+pub(crate) mod owned_files;
 mod reset;
 pub(crate) mod results;
 mod sockets;

@@ -295,6 +295,7 @@ impl Agent {
             }
         }
 
+        self.host.close_networks();
         // This removes only empty cgroups, so those of running jobs remain.
         self.host.dissolve();
         tracing::info!("agent stopped");

@@ -13,21 +13,21 @@
 
 use std::collections::HashSet;
 use std::ffi::{CStr, OsStr};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use remuda_daemon::io_errors::ignore_not_found;
-use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::ipc;
 use super::walk::{Selection, TreeDeleter};
 use crate::host::WorkerPaths;
 use crate::host::job_access::HostWriteAccess;
-use crate::os::{mounts, open, record};
+use crate::os::{mounts, open, record, syscalls};
 use crate::processes::{StepControl, StepError, StepTally, find_open_files, kept_files_record};
 
 /// World-writable locations for temporary files, shared memory and message queues. A job in its own namespaces has
@@ -37,7 +37,8 @@ const NAMESPACED_TEMP_DIRECTORIES: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", 
 /// commands, mail and crash reports.
 ///
 /// The agent's `shared_paths` are not listed, because they hold what jobs keep on purpose, such as a cache.
-const HOST_SHARED_DIRECTORIES: [&str; 5] = ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
+pub(crate) const HOST_SHARED_DIRECTORIES: [&str; 5] =
+    ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
 
 /// The locations in which even open files are removed, because they would run a command or reach the next job.
 const QUEUE_DIRECTORIES: [&str; 3] = ["/var/spool/cron", "/var/spool/at", "/dev/mqueue"];
@@ -54,9 +55,10 @@ pub(super) fn remove_owned_files(
     let Some(uid) = worker_paths.uid() else { return Ok(()) };
     let had_host_access = HostWriteAccess::widest_since_last_clean(worker_paths)? != HostWriteAccess::Nothing;
     let record_path = kept_files_record(worker_paths);
-    let kept_earlier: Vec<String> = record::read(&record_path).ok().flatten().unwrap_or_default();
-    let hidden = NAMESPACED_TEMP_DIRECTORIES.into_iter();
-    let hidden = hidden.filter(|location| had_host_access || kept_earlier.iter().any(|it| it.starts_with(location)));
+    // A record that cannot be read may have listed any location.
+    let kept_earlier = record::read::<Vec<String>>(&record_path).map(Option::unwrap_or_default).ok();
+    let was_kept = |location| kept_earlier.as_ref().is_none_or(|kept| kept.iter().any(|it| it.starts_with(location)));
+    let hidden = NAMESPACED_TEMP_DIRECTORIES.into_iter().filter(|location| had_host_access || was_kept(*location));
 
     let own: Vec<&Path> = directories.iter().map(PathBuf::as_path).chain([worker_paths.host().state()]).collect();
     let mut sweep = OwnedFileSweep {
@@ -148,20 +150,19 @@ impl OwnedFileSweep {
         let selection = match kind {
             FileType::Directory if keeps_open && is_open() => Selection::Search,
             _ if keeps_open && is_open() => Selection::Keep,
-            FileType::RegularFile if keeps_open && is_locked(directory, name) => Selection::Keep,
+            FileType::RegularFile if keeps_open && is_open_now(directory, name, self.uid) => Selection::Keep,
             _ => Selection::Remove,
         };
         Ok((selection, true))
     }
 }
 
-/// Returns `true` if a process holds a lock on this file. That process may be hidden in another container, or may have
-/// opened the file after the search for open files.
-fn is_locked(directory: BorrowedFd<'_>, name: &CStr) -> bool {
-    let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    rustix::fs::openat(directory, name, flags, Mode::empty()).is_ok_and(|file| {
-        let operation = FlockOperation::NonBlockingLockExclusive;
-        let locked = rustix::fs::flock(&file, operation).and_then(|()| rustix::fs::fcntl_lock(&file, operation));
-        locked == Err(Errno::WOULDBLOCK)
-    })
+/// Returns `true` if a process has this file open. That process may be hidden in another container, or may have opened
+/// the file after the search for open files.
+fn is_open_now(directory: BorrowedFd<'_>, name: &CStr, owner: u32) -> bool {
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let opened = rustix::fs::openat(directory, name, flags, Mode::empty());
+    // NFS refuses a lease even if nobody has the file open.
+    let is_local = |file: &OwnedFd| rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type != rustix::fs::NFS_SUPER_MAGIC);
+    opened.is_ok_and(|file| is_local(&file) && syscalls::is_open_elsewhere(file.as_fd(), owner))
 }

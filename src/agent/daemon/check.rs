@@ -32,8 +32,8 @@ pub fn check(config: &AgentConfig) -> anyhow::Result<Option<Shortfall>> {
     let contain = |own_uid: bool, namespaces| {
         trial::try_containment(&launcher, &directory, own_uid.then_some(NOBODY), namespaces)
     };
-    let try_network = |ports: &[u16]| NetworkSpec::new(NOBODY, ports).start(&launcher)?.process.wait().map(drop);
-    Ok(Shortfall::find(&switches, &Capabilities::detect(&switches, &contain), try_network))
+    let try_network = |ports: &[u16]| NetworkSpec::new(NOBODY, ports).start(&launcher).map(drop);
+    Ok(Shortfall::find(&switches, &Capabilities::detect(&switches, &contain), &config.state_dir, try_network))
 }
 
 /// Returns the options with which to open the agent's host.

@@ -5,24 +5,29 @@
 //! * Once a private network has worked on this host, no job gets the host's network in its place.
 
 use std::collections::HashMap;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use std::{fmt, io};
 
 use parking_lot::Mutex;
 use remuda_wire::v1::JobIsolation;
 
 use super::capability::{Capabilities, Switches};
-use super::{WorkerPaths, user_ids};
+use super::{Host, WorkerPaths, user_ids};
+use crate::cleanup::owned_files::HOST_SHARED_DIRECTORIES;
 use crate::os::process::{self, Id};
-use crate::os::syscalls;
+use crate::os::{process_exit, syscalls};
 use crate::sandbox::private_network::{NetworkSpec, PrivateNetwork};
+use crate::sandbox::view::read_only::find_unprotected_path;
 
 /// The user `nobody`, who stands in for the agent's own range of user IDs where it has none.
 pub(crate) const NOBODY: u32 = 65_534;
 /// The number of networks that are started before a job needs them. Each takes about 20 MB.
 const MAX_PREPARED_NETWORKS: usize = 32;
+/// How long a stopping agent waits for its unused networks to end.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A setting that exists only in the machine's first network namespace, and therefore in no container's own.
 const SETTING_OF_FIRST_NETWORK: &str = "/proc/sys/net/core/netdev_max_backlog";
 
@@ -43,10 +48,11 @@ impl fmt::Display for Shortfall {
 
 impl Shortfall {
     /// Finds the first thing that the host lacks, unless the settings accept it. `start_network` tries a private network
-    /// from which the given ports can be reached.
+    /// from which the given ports can be reached. `state` is the agent's directory.
     pub(crate) fn find(
         switches: &Switches,
         host: &Capabilities,
+        state: &Path,
         start_network: impl FnOnce(&[u16]) -> io::Result<()>,
     ) -> Option<Self> {
         let shortfall = |problem: &str, setting| Some(Self { problem: problem.to_owned(), setting });
@@ -61,6 +67,16 @@ impl Shortfall {
         }
         if host.namespaces && switches.protects_host() && !syscalls::has_mount_setattr() {
             return shortfall("jobs can write to the host: upgrade it to Linux 5.12", r#"shared_paths = ["/"]"#);
+        }
+        if !host.namespaces && switches.protects_host() {
+            // The search reads a container's whole image, so it runs only once.
+            static UNPROTECTED: OnceLock<Option<PathBuf>> = OnceLock::new();
+            let shared = settings.shared_paths.iter().map(PathBuf::as_path);
+            let allowed = shared.chain(HOST_SHARED_DIRECTORIES.map(Path::new)).chain([state]);
+            if let Some(path) = UNPROTECTED.get_or_init(|| find_unprotected_path(allowed).unwrap_or(Some("/".into()))) {
+                let cure = "use Linux 5.19 with Landlock, or remove the permission and restart the agent";
+                return shortfall(&format!("jobs can write to {}: {cure}", path.display()), r#"shared_paths = ["/"]"#);
+            }
         }
 
         let host_ports = settings.host_ports.as_deref().filter(|_| switches.allows("namespaces"))?;
@@ -81,6 +97,16 @@ impl Shortfall {
 pub(super) struct Networks {
     by_worker: Mutex<HashMap<Arc<str>, PrivateNetwork>>,
     has_worked: AtomicBool,
+}
+
+impl Host {
+    /// Ends the networks that no job uses and waits for them, so that a stopping agent leaves no process behind.
+    pub(crate) fn close_networks(self: &Arc<Self>) {
+        let is_free = |worker: &str| self.roots(worker).and_then(|it| it.epochs()).is_ok_and(|it| it.is_empty());
+        let networks = std::mem::take(&mut *self.networks.by_worker.lock()).into_iter();
+        let keepers: Vec<_> = networks.filter(|(worker, _)| is_free(worker)).map(|(_, it)| it.keeper).collect();
+        let _ = process_exit::wait_for_exits(&keepers, CLOSE_TIMEOUT);
+    }
 }
 
 impl WorkerPaths {
@@ -108,7 +134,8 @@ impl WorkerPaths {
 
         let is_enough = || self.host.networks.by_worker.lock().len() >= MAX_PREPARED_NETWORKS;
         let prepare = |ports: &[u16]| if is_enough() { Ok(()) } else { self.current_network(ports).map(drop) };
-        Shortfall::find(&self.host.switches, self.host.capabilities(), prepare).map(|it| it.to_string())
+        Shortfall::find(&self.host.switches, self.host.capabilities(), self.host.state(), prepare)
+            .map(|it| it.to_string())
     }
 
     /// Returns the keeper of the private network for the worker's job, or `None` if it uses the host's. This may block.

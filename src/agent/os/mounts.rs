@@ -35,6 +35,13 @@ pub(crate) fn read() -> io::Result<Vec<Mount>> {
     read_table("/proc/self/mountinfo")
 }
 
+/// Returns the mount points of the mounts that are not read-only.
+pub(crate) fn writable_points() -> io::Result<Vec<PathBuf>> {
+    let table = kernel::read("/proc/self/mountinfo")?;
+    let is_writable = |line: &&[u8]| line.split(|byte| *byte == b' ').nth(5).is_some_and(|it| it.starts_with(b"rw"));
+    Ok(table.split(|byte| *byte == b'\n').filter(is_writable).filter_map(parse).map(|mount| mount.point).collect())
+}
+
 /// Returns the ID and the mount of the root directory of a process, given by its name in /proc. Two mount namespaces
 /// never share an ID. Returns `None` if that directory is not a mount point, as in most chroots.
 pub(crate) fn root_of(process: &str) -> io::Result<Option<(Vec<u8>, Mount)>> {
@@ -150,13 +157,7 @@ pub(crate) fn beyond(found: Vec<Mount>, given: &Stacks) -> Vec<Mount> {
         }
         Some(0) | None => false,
     };
-    found
-        .into_iter()
-        .filter({
-            let mut is_surplus = is_surplus;
-            move |mount| is_surplus(mount)
-        })
-        .collect()
+    found.into_iter().filter(is_surplus).collect()
 }
 
 fn is_below(point: &Path, root: &Path) -> bool {

@@ -1,6 +1,6 @@
-//! Wrappers for two system calls that jobs' sandboxes need and rustix does not provide.
+//! Wrappers for the system calls that the agent needs and rustix does not provide.
 
-#![expect(unsafe_code, reason = "rustix has neither call; each says why it is sound")]
+#![expect(unsafe_code, reason = "rustix lacks these calls; each says why it is sound")]
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -30,10 +30,11 @@ pub(crate) fn mount_setattr(
     set_mount_attributes(mount, libc::AT_RECURSIVE, &attributes)
 }
 
-/// Makes one mount writable, but not the mounts below it.
-pub(crate) fn make_mount_writable(mount: BorrowedFd<'_>) -> io::Result<()> {
-    let clear = MountAttrFlags::MOUNT_ATTR_RDONLY.bits().into();
-    set_mount_attributes(mount, 0, &MountAttributes { clear, ..MountAttributes::default() })
+/// Makes one mount read-only or writable, but not the mounts below it.
+pub(crate) fn set_read_only(mount: BorrowedFd<'_>, is_read_only: bool) -> io::Result<()> {
+    let flag = MountAttrFlags::MOUNT_ATTR_RDONLY.bits().into();
+    let (set, clear) = if is_read_only { (flag, 0) } else { (0, flag) };
+    set_mount_attributes(mount, 0, &MountAttributes { set, clear, ..MountAttributes::default() })
 }
 
 /// Returns `true` if the kernel can make a tree of mounts read-only, which needs Linux 5.12.
@@ -56,6 +57,23 @@ pub(crate) fn join_new_keyring() -> io::Result<()> {
     // SAFETY: The name is null, so the kernel reads no memory.
     let joined = unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<u8>()) };
     check_syscall(joined).or_else(|error| if error.raw_os_error() == Some(libc::ENOSYS) { Ok(()) } else { Err(error) })
+}
+
+/// Returns `true` if `file`, which belongs to `owner`, is also open anywhere else, even in another container. The kernel
+/// then refuses a write lease. Unlike a trial lock, a lease does not make another process's lock fail.
+pub(crate) fn is_open_elsewhere(file: BorrowedFd<'_>, owner: u32) -> bool {
+    const F_SETSIG: libc::c_int = 10;
+    // SAFETY: These calls take only integers, and `setfsuid` affects only this thread.
+    unsafe {
+        // A process that opens the file meanwhile causes a signal, so choose one that is ignored.
+        libc::fcntl(file.as_raw_fd(), F_SETSIG, libc::SIGURG);
+        // Root in a container lacks CAP_LEASE, and must act as the owner.
+        let own = libc::setfsuid(owner);
+        let leased = check_syscall(libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_WRLCK).into());
+        libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_UNLCK);
+        libc::setfsuid(own.cast_unsigned());
+        leased.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
 }
 
 fn check_syscall(result: libc::c_long) -> io::Result<()> {

@@ -79,21 +79,24 @@ fn run_init() -> io::Result<()> {
         }
     }
 
-    let job = match set_up_and_start_job(&spec, pipes) {
-        Ok(job) => job,
+    let (job, upkeep) = match set_up_and_start_job(&spec, pipes) {
+        Ok(started) => started,
         Err(message) => return channel::send_message(&socket, &message),
     };
     // If the supervisor is gone, we notice when the channel closes, and then kill the job.
     let _ = channel::send_message(&socket, &InitMessage::Started);
 
+    if let Some(upkeep) = upkeep {
+        runtime.spawn(upkeep.run());
+    }
     runtime.block_on(async {
         let socket = Some(channel::into_stream(socket)?);
         InitProcessState { socket, job: Some(job), shared }.serve().await
     })
 }
 
-/// Sets up the job's sandbox and starts the job.
-fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, InitMessage> {
+/// Sets up the job's sandbox and starts the job. Also returns the upkeep of the view, if this process has built one.
+fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<(Pid, Option<view::ViewUpkeep>), InitMessage> {
     let uncontained = |error: io::Error| InitMessage::Uncontained {
         words: error.to_string(),
         passes: trial::is_transient_error(&error),
@@ -109,20 +112,18 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
     let needs_helper = if spec.terminal { containment.root.is_some() } else { spec.is_own };
     let helper = needs_helper.then(|| WaitingHelperProcess::start(spec)).transpose().map_err(uncontained)?;
 
-    match (&containment.root, &containment.view, spec.joins) {
+    let mut upkeep = None;
+    match (&containment.root, &containment.view, &containment.caller, spec.joins) {
         (Some(root), ..) => root.enter(),
-        (None, Some(view), _) if let Some(caller) = &containment.caller => {
-            view::enter_callers_view(view, caller, spec).and_then(|()| privileges::drop_privileges(containment))
-        }
-        (None, Some(_), Some(first)) => {
-            shared::enter_mount_and_ipc_namespaces(first).and_then(|()| privileges::drop_privileges(containment))
-        }
-        (None, Some(view), None) => {
-            view::enter_filesystem_view(view, containment).and_then(|()| privileges::drop_privileges(containment))
-        }
-        (None, None, _) => privileges::drop_privileges(containment),
+        (None, Some(view), Some(caller), _) => view::enter_callers_view(view, caller, spec),
+        (None, Some(_), None, Some(first)) => shared::enter_mount_and_ipc_namespaces(first),
+        (None, Some(view), None, None) => view::enter_filesystem_view(view, containment).map(|it| upkeep = Some(it)),
+        (None, None, ..) => Ok(()),
     }
     .map_err(uncontained)?;
+    if containment.root.is_none() {
+        privileges::drop_privileges(containment).map_err(uncontained)?;
+    }
 
     // Enter the job's cgroup so that the child inherits it.
     if let Some((job, _)) = &groups {
@@ -144,8 +145,7 @@ fn set_up_and_start_job(spec: &ProcessSpec, pipes: JobPipes) -> Result<Pid, Init
         },
         None => uncontained(error),
     })?;
-    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    pid.ok_or_else(|| uncontained(io::Error::other("the child process has no valid pid")))
+    Ok((Pid::from_child(&child), upkeep))
 }
 
 /// The state of the init process once the job is running.

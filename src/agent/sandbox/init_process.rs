@@ -168,8 +168,7 @@ fn wait_and_check_sigkill(pid: Pid) -> bool {
 }
 
 fn spawn(command: &mut Command) -> io::Result<Pid> {
-    let pid = i32::try_from(command.spawn()?.id()).ok().and_then(Pid::from_raw);
-    pid.ok_or_else(|| io::Error::other("the child process has no valid pid"))
+    Ok(Pid::from_child(&command.spawn()?))
 }
 
 /// The capabilities needed to set up and enter a job's file system view.

@@ -7,17 +7,19 @@
 //!
 //! * The keeper lives while its standard input has a writer. The agent is one, and so is each supervisor of a job in the
 //!   network, which therefore survives a restart of the agent.
+//! * The keeper is the first process of a PID namespace. The kernel therefore kills pasta when the keeper dies, and
+//!   discards a SIGTERM that is sent to all of the agent's processes.
 //! * Neither the keeper nor pasta opens a connection as root.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::process::{Child, ExitCode, Stdio};
+use std::process::{ChildStdin, ExitCode, Stdio};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use remuda_daemon::io_errors::with_context;
-use rustix::process::{DumpableBehavior, Signal, WaitOptions};
+use rustix::process::{DumpableBehavior, WaitOptions};
 use rustix::thread::{CapabilitySet, UnshareFlags};
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -26,8 +28,6 @@ use super::root::network::{self, NetworkConfig};
 use super::{HelperTask, Launcher, privileges, view};
 use crate::os::process::{self, Id};
 
-/// The line with which the keeper reports that the network is ready. Any other is an error message.
-const READY_MESSAGE: &str = "ready";
 const DNS_PORT: u16 = 53;
 /// How long a forwarded DNS query waits for its response.
 const DNS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,7 +47,7 @@ pub(crate) struct NetworkSpec {
 pub(crate) struct PrivateNetwork {
     pub(crate) keeper: Id,
     pub(crate) spec: NetworkSpec,
-    pub(crate) process: Child,
+    _input: Option<ChildStdin>,
 }
 
 impl NetworkSpec {
@@ -64,12 +64,14 @@ impl NetworkSpec {
         let mut process =
             command.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
 
+        // The keeper prints its process ID once the network is ready. Any other line is an error message.
+        let input = process.stdin.take();
         let report = process.stdout.take().and_then(|stdout| BufReader::new(stdout).lines().next()).transpose()?;
-        if let (Some(READY_MESSAGE), Some(keeper)) = (report.as_deref(), process::read(process.id().cast_signed())?) {
-            return Ok(PrivateNetwork { keeper: keeper.id, spec: self.clone(), process });
-        }
         let _ = process.wait();
-        Err(io::Error::other(report.as_deref().unwrap_or("its process was killed")))
+        match report.as_deref().and_then(|line| process::read(line.parse().ok()?).ok()?) {
+            Some(keeper) => Ok(PrivateNetwork { keeper: keeper.id, spec: self.clone(), _input: input }),
+            None => Err(io::Error::other(report.as_deref().unwrap_or("its process was killed"))),
+        }
     }
 }
 
@@ -78,28 +80,40 @@ pub(crate) fn hold(keeper: Id) -> io::Result<File> {
     File::options().write(true).open(format!("/proc/{}/fd/0", keeper.pid))
 }
 
-/// Runs the keeper.
+/// Runs the keeper, or the process that creates its PID namespace.
 pub(crate) fn keeper_main(spec: &NetworkSpec) -> ExitCode {
-    if let Err(error) = rustix::process::setsid().map_err(io::Error::from).and_then(|_| keep(spec)) {
-        let _ = rustix::io::write(rustix::stdio::stdout(), format!("{error}\n").as_bytes());
+    let Err(error) = (if rustix::process::getpid().is_init() { keep(spec) } else { spawn_keeper(spec) }) else {
+        return ExitCode::SUCCESS;
+    };
+    let _ = rustix::io::write(rustix::stdio::stdout(), format!("{error}\n").as_bytes());
+    ExitCode::FAILURE
+}
+
+/// Starts the keeper with this process's standard streams. Only root can do so without a user namespace.
+fn spawn_keeper(spec: &NetworkSpec) -> io::Result<()> {
+    rustix::process::setsid()?;
+    if !rustix::process::geteuid().is_root() {
+        enter_user_namespace()?;
     }
-    ExitCode::from(u8::from(process::own().and_then(process::kill_process_tree).is_err()))
+    super::unshare(UnshareFlags::NEWPID)?;
+    Launcher::reexecuting_current_process().command(&HelperTask::KeepNetwork(spec.clone()))?.spawn().map(drop)
+}
+
+/// Enters a new user namespace, in which the programs that this process starts have all capabilities too.
+fn enter_user_namespace() -> io::Result<()> {
+    privileges::enter_new_user_namespace().map_err(|error| with_context("cannot create a user namespace", error))?;
+    privileges::keep_capabilities_on_exec(CapabilitySet::all())
 }
 
 /// Sets up the network, and returns when nobody needs it or pasta has exited.
 fn keep(NetworkSpec { config, owner, host_ports, resolvers }: &NetworkSpec) -> io::Result<()> {
-    // Like a supervisor, this process must survive a signal that is sent to all of the agent's processes.
-    for signal in [Signal::HUP, Signal::INT, Signal::TERM] {
-        signal_hook::flag::register(signal.as_raw(), Arc::default())?;
-    }
-    rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+    rustix::thread::set_name(c"remuda-network")?;
     if rustix::process::geteuid().is_root() {
         if config.needs_pasta() {
             view::unshare_mounts(UnshareFlags::empty()).and_then(|()| network::allow_tun_access())?;
         }
-        become_owner(*owner)?;
+        become_owner(*owner).and_then(|()| enter_user_namespace())?;
     }
-    privileges::enter_new_user_namespace().map_err(|error| with_context("cannot create a user namespace", error))?;
 
     // Only this thread enters the network, so that the others can connect to the host's loopback interface.
     let (created, has_created) = mpsc::channel();
@@ -121,7 +135,6 @@ fn keep(NetworkSpec { config, owner, host_ports, resolvers }: &NetworkSpec) -> i
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut children = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::child())?;
         if config.needs_pasta() {
-            privileges::keep_capabilities_on_exec(CapabilitySet::all())?;
             let own_ids = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             config.start_pasta(&namespace, own_ids)?.wait_until_ready()?;
         }
@@ -133,18 +146,20 @@ fn keep(NetworkSpec { config, owner, host_ports, resolvers }: &NetworkSpec) -> i
             resolver.set_nonblocking(true)?;
             tokio::spawn(forward_queries(Arc::new(UdpSocket::from_std(resolver)?)));
         }
-        rustix::io::write(rustix::stdio::stdout(), format!("{READY_MESSAGE}\n").as_bytes())?;
+        rustix::io::write(rustix::stdio::stdout(), format!("{}\n", fs::read_link("/proc/self")?.display()).as_bytes())?;
 
-        let pasta_exits = async {
-            while children.recv().await.is_some()
-                && rustix::process::wait(WaitOptions::NOHANG).is_ok_and(|it| it.is_none())
-            {}
-        };
+        // Pasta can leave the short-lived processes of its setup to this one, so it has ended only if no child is left.
+        let pasta_exits = async { while children.recv().await.is_some() && reap_children() {} };
         tokio::select! {
             _ = has_ended => Ok(()),
             () = pasta_exits => Ok(()),
         }
     })
+}
+
+/// Reaps the children that have exited. Returns `true` if any is still running.
+fn reap_children() -> bool {
+    rustix::process::wait(WaitOptions::NOHANG).is_ok_and(|exited| exited.is_none() || reap_children())
 }
 
 /// Switches to the user `owner`, but keeps the capabilities that some hosts require for creating a user namespace.

@@ -9,7 +9,7 @@
 //!   <lease>/var-tmp  ──> /var/tmp
 //!   tmpfs            ──> /dev/shm, the agent's directory, directories that the job's user may not enter
 //!                        /etc/passwd, group and hosts: the host's, adapted to the job
-//!                        /run/user and /run/screen, where programs look for their daemons
+//!                        /run/user, /run/screen and others in which programs look for their daemons
 //!                        nscd's socket directory, since nscd does not know that user
 //!   <lease>/work, home, run, $TMPDIR, extra directories ──> their own paths
 //!   <lease>/home, run, $TMPDIR ──> short paths too
@@ -20,17 +20,20 @@
 //!
 //! # Invariants
 //!
-//! * No mount made here or later by the job is visible outside the namespace. The host's own mounts still propagate in.
+//! * No mount made here or later by the job is visible outside the namespace. The host's own mounts still propagate in
+//!   (see `upkeep`).
 //! * Directories to expose are opened before anything is hidden, without following symlinks. Only the paths that
 //!   the operator names may contain symlinks.
 
 mod entered;
 mod named_paths;
-pub(super) mod read_only;
+pub(crate) mod read_only;
+mod upkeep;
 
 use std::collections::BTreeSet;
-use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::fs::MetadataExt;
+use std::fs::File;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -42,6 +45,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use entered::enter_callers_view;
 pub(crate) use entered::sibling_aside_directory;
+pub(super) use upkeep::ViewUpkeep;
 
 use super::privileges::UMASK;
 use super::root::network;
@@ -60,6 +64,9 @@ const NSCD_DIRECTORY: &str = "/run/nscd";
 const USER_RUNTIME_DIRECTORIES: &str = "/run/user";
 /// The directory in which `screen` keeps its sockets.
 const SCREEN_DIRECTORY: &str = "/run/screen";
+/// The directories in which database servers put their sockets by default. A job gets its own, unless the host's server
+/// is there.
+const DATABASE_DIRECTORIES: [&str; 2] = ["/run/postgresql", "/run/mysqld"];
 /// The mount point of POSIX message queues, on hosts that have one.
 const MQUEUE_DIRECTORY: &str = "/dev/mqueue";
 
@@ -98,7 +105,7 @@ pub(crate) struct FilesystemView {
 }
 
 /// Enters new mount and IPC namespaces and builds the job's view of the file system in them.
-pub(crate) fn enter_filesystem_view(view: &FilesystemView, containment: &Containment) -> io::Result<()> {
+pub(super) fn enter_filesystem_view(view: &FilesystemView, containment: &Containment) -> io::Result<ViewUpkeep> {
     let uid = containment.uid;
     // The job must be able to traverse the directories created here, whatever the agent's umask is.
     rustix::process::umask(UMASK);
@@ -145,13 +152,14 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, containment: &Contain
     if let Some(memory) = &memory {
         mount("tmpfs", memory, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
     }
-    if let Some(sockets) = resolve_directory(SCREEN_DIRECTORY).filter(|_| view.is_read_only) {
+    let unused = DATABASE_DIRECTORIES.into_iter().filter(|directory| !may_contain_socket(directory));
+    for sockets in unused.chain([SCREEN_DIRECTORY]).filter_map(resolve_directory).filter(|_| view.is_read_only) {
         mount("tmpfs", &sockets, MountFlags::NOSUID | MountFlags::NODEV, "mode=1777")?;
     }
     for cover in directories_to_hide.iter().filter(|cover| !is_already_covered(cover)).chain(&user_directories) {
         mount("tmpfs", cover, MountFlags::NOSUID | MountFlags::NODEV, "mode=0755")?;
     }
-    replace_system_files(view, containment)?;
+    let copies = replace_system_files(view, containment)?;
     for (point, tree) in &shown {
         // This only creates paths below a hidden directory. Elsewhere they already exist.
         create_mount_point(point, is_directory(tree)).map_err(|error| path_error("way to", point, error))?;
@@ -162,11 +170,18 @@ pub(crate) fn enter_filesystem_view(view: &FilesystemView, containment: &Contain
         create_mount_point(path, real.is_dir()).map_err(|error| path_error("way to", path, error))?;
         attach_mount(&clone_path(real)?, path)?;
     }
-    mount_kernel_file_systems()
+    mount_kernel_file_systems()?;
+    ViewUpkeep::new(copies)
 }
 
-/// Covers the files in /etc that describe the job's user and network with read-only copies.
-fn replace_system_files(view: &FilesystemView, containment: &Containment) -> io::Result<()> {
+fn may_contain_socket(directory: &str) -> bool {
+    let is_socket = |entry: fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_socket());
+    fs::read_dir(directory).ok().is_none_or(|entries| entries.flatten().any(is_socket))
+}
+
+/// Covers the files in /etc that describe the job's user and network with read-only copies. Returns each path with its
+/// copy.
+fn replace_system_files(view: &FilesystemView, containment: &Containment) -> io::Result<Vec<(PathBuf, File)>> {
     let mut files = Vec::new();
     if containment.uid.is_some() || view.is_read_only {
         if let Some(service) = resolve_directory(NSCD_DIRECTORY) {
@@ -188,15 +203,24 @@ fn replace_system_files(view: &FilesystemView, containment: &Containment) -> io:
         files.extend(included.filter_map(|entry| Some((entry.path(), fs::read(entry.path()).ok()?))));
     }
 
+    let mut copies = Vec::new();
     for (number, (path, text)) in files.into_iter().enumerate() {
         let copy = view.hidden.join(format!(".etc-{number}"));
         let written = fs::create_dir_all(&view.hidden).and_then(|()| fs::write(&copy, text));
-        written.map_err(|error| path_error("write", &copy, error))?;
-        let file = clone_path(&copy)?;
-        make_read_only(&file, &copy)?;
-        attach_mount(&file, &path)?;
+        let copy = written.and_then(|()| File::open(&copy)).map_err(|error| path_error("write", &copy, error))?;
+        cover_file(&path, &copy)?;
+        copies.push((path, copy));
     }
-    Ok(())
+    Ok(copies)
+}
+
+/// Mounts `copy` read-only at `path`, unless it is there already.
+fn cover_file(path: &Path, copy: &File) -> io::Result<()> {
+    if fs::symlink_metadata(path).map(|it| (it.dev(), it.ino()))? == open::device_and_inode(copy.as_fd())? {
+        return Ok(());
+    }
+    let file = clone_opened(copy)?;
+    make_read_only(&file, path).and_then(|()| attach_mount(&file, path))
 }
 
 /// Creates a directory or an empty file with its parents, unless the path exists.
@@ -290,11 +314,13 @@ fn clone_mount_tree(directory: &Path) -> io::Result<OwnedFd> {
     };
     let opened =
         opened.and_then(|opened| opened.ok_or_else(missing)).map_err(|error| path_error("open", directory, error))?;
-    let flags = OpenTreeFlags::OPEN_TREE_CLONE
-        | OpenTreeFlags::OPEN_TREE_CLOEXEC
-        | OpenTreeFlags::AT_EMPTY_PATH
-        | OpenTreeFlags::AT_RECURSIVE;
-    rustix::mount::open_tree(&opened, c"", flags).map_err(|error| path_error("copy", directory, error.into()))
+    clone_opened(opened).map_err(|error| path_error("copy", directory, error))
+}
+
+/// Returns a detached clone of an opened file, or of an opened directory and the mounts below it.
+fn clone_opened(file: impl AsFd) -> io::Result<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+    Ok(rustix::mount::open_tree(file, c"", flags | OpenTreeFlags::AT_RECURSIVE)?)
 }
 
 /// Makes a detached clone of `path` read-only.

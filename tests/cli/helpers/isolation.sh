@@ -19,14 +19,32 @@ settings() {
   chmod a+r /mnt/agent.toml
 }
 
+OLD_CONTAINER='findmnt -rno TARGET | grep -vE "^/(mnt|run|proc|dev|var/lib|etc/.*)$" | xargs -n 1 mount -o remount,bind,ro
+  mount -t tmpfs private /tmp
+  exec setpriv --bounding-set -sys_admin /usr/bin/python3 -c "$@"'
+# Installs a seccomp filter under which the system call landlock_create_ruleset fails with ENOSYS.
+WITHOUT_LANDLOCK='import ctypes, os, struct, sys
+rules = [(0x20, 0, 0, 0), (0x15, 0, 1, 444), (0x06, 0, 0, 0x50000 | 38), (0x06, 0, 0, 0x7FFF0000)]
+code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
+prctl = ctypes.CDLL(None).prctl
+assert prctl(38, 1, 0, 0, 0) == 0 and prctl(22, 2, struct.pack("HP", len(rules), ctypes.addressof(code)), 0, 0) == 0
+os.execv(sys.argv[1], sys.argv[1:])'
+
+# Gives the case its own user databases, to which root in a container adds its jobs' users.
+private_users() {
+  mount -t tmpfs -o mode=755 private /srv
+  for file in passwd group; do cp /etc/$file /srv; mount --bind /srv/$file /etc/$file; done
+}
+
 # as KIND COMMAND...: replaces the shell by a command that runs as `root`, as root in a `container`, as a `user`, or as a
-# `restricted` user who cannot create namespaces.
+# `restricted` user who cannot create namespaces. An `old_container` has no Landlock, and an image that is read-only.
 as() {
   local nobody=(setpriv --reuid 65534 --regid 65534 --clear-groups) path=${AGENT_PATH:-/usr/bin:/bin}
   cd / || exit
   case $1 in
     root) exec env -i PATH="$path" "${@:2}" ;;
-    container) exec env -i PATH="$path" setpriv --bounding-set -sys_admin "${@:2}" ;;
+    container) exec env -i PATH="$path" setpriv --bounding-set -sys_admin,-lease "${@:2}" ;;
+    old_container) exec env -i PATH="$path" unshare --mount bash -c "$OLD_CONTAINER" - "$WITHOUT_LANDLOCK" "${@:2}" ;;
     user) exec env -i PATH="$path" "${nobody[@]}" "${@:2}" ;;
     # The kernel refuses a user namespace to a process whose root directory is not that of its mount namespace.
     restricted) mkdir -p /mnt/jail; mountpoint -q /mnt/jail || mount --rbind / /mnt/jail

@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags};
+use rustix::mount::{MountFlags, MoveMountFlags};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
 
 use super::{
-    FilesystemView, SHARED_MEMORY_DIRECTORY, UMASK, attach_mount, clone_mount_tree, clone_private_directories,
-    directories_to_hide, disable_device, is_directory, make_read_only, mount, mount_kernel_file_systems, named_paths,
-    path_error, read_only, resolve_directory, unshare_mounts,
+    FilesystemView, SHARED_MEMORY_DIRECTORY, UMASK, attach_mount, clone_mount_tree, clone_opened,
+    clone_private_directories, directories_to_hide, disable_device, is_directory, make_read_only, mount,
+    mount_kernel_file_systems, named_paths, path_error, read_only, resolve_directory, unshare_mounts,
 };
 use crate::os::process;
 use crate::sandbox::{Caller, ProcessSpec, shared};
@@ -109,11 +109,7 @@ fn open_mount_namespace(caller: &Caller) -> io::Result<File> {
 
 /// Returns a detached clone of an opened path and the mounts below it.
 fn clone(named: &named_paths::NamedPath) -> io::Result<OwnedFd> {
-    let flags = OpenTreeFlags::OPEN_TREE_CLONE
-        | OpenTreeFlags::OPEN_TREE_CLOEXEC
-        | OpenTreeFlags::AT_EMPTY_PATH
-        | OpenTreeFlags::AT_RECURSIVE;
-    let tree = rustix::mount::open_tree(&named.file, c"", flags)?;
+    let tree = clone_opened(&named.file)?;
     if named.is_writable { Ok(tree) } else { make_read_only(&tree, &named.path).map(|()| tree) }
 }
 

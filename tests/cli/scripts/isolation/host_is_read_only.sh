@@ -26,9 +26,7 @@ check user
 #> /mnt/cache/x
 
 ## root in a container, where Landlock stands in for the mounts
-mount -t tmpfs -o mode=755 private /srv
-for file in passwd group; do cp /etc/$file /srv; mount --bind /srv/$file /etc/$file; done
-check container
+private_users; check container
 #> no yes yes yes yes yes
 #> /mnt/cache/x
 
@@ -51,6 +49,13 @@ job 'socat -u UNIX:/run/open.sock -; socat -u UNIX:/run/user/65534/shared.sock -
 #> hello
 #> hello
 #> terminal
+
+## a job has its own directory for a database's socket, unless the host's server is there
+isolated_host; install -d -m 2775 /run/postgresql; agent root; writes /run/postgresql/.s.PGSQL.5432; ls -A /run/postgresql
+#> yes
+socat UNIX-LISTEN:/run/postgresql/.s.PGSQL.5432,fork,mode=666 'SYSTEM:echo host' & SERVERS+=($!); when '[ -S /run/postgresql/.s.PGSQL.5432 ]'
+job 'socat -u UNIX:/run/postgresql/.s.PGSQL.5432 -'
+#> host
 
 ## the operator can leave the host writable
 isolated_host; agent root 'shared_paths = ["/"]'; writes /mnt/scratch/x

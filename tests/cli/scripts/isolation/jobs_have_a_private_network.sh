@@ -88,6 +88,23 @@ servers; agent root; when_workers available 1; first=$(pasta_ids); kill -9 "${fi
 when "pasta_ids | grep -vx $first"; job "$REACH"
 #> none none mirror
 
+## pasta ends with the process that keeps its network, which has a name
+servers; agent user; when_workers available 1; first=$(pasta_ids); keeper=$(ps -o ppid= -p "${first:?}" | xargs); ps -o comm= -p "$keeper"
+#> remuda-network
+kill -9 "$keeper"; when "! ps -o stat= -p $first | grep -v Z"; job "$REACH"
+#> none none mirror
+
+## the network survives the end of a process that pasta has left during its setup
+servers; mkdir /mnt/bin; printf '#!/bin/sh\nsleep 99 &\nexec /usr/bin/pasta "$@"\n' > /mnt/bin/pasta; chmod 755 /mnt/bin{,/pasta}
+AGENT_PATH=/mnt/bin:/usr/bin agent root; quiet remuda acquire --wait 30s; remuda exec -- sh -c 'sleep 99 > /dev/null 2>&1 &'
+orphan=$(ps -o pid=,comm= -p "$(pasta_ids | xargs)" | awk '$2 == "sleep" { print $1 }'); kill "${orphan:?}"; when "! ps -p $orphan"
+remuda exec -- sh -c "$REACH"; quiet remuda return
+#> none none mirror
+
+## an agent that has stopped leaves no network behind
+servers; agent root; when_workers available 1; first=$(pasta_ids); stop_agent; ps -o stat= -p "${first:?}"
+#> [exit 1]
+
 ## an upload does not stall
 isolated_host; socat -u TCP-LISTEN:9000,bind=10.9.0.1 'SYSTEM:head -c 200000000 | wc -c > /mnt/received' & agent root
 job 'head -c 200000000 /dev/zero | socat -u - TCP:10.9.0.1:9000'; when '[ -s /mnt/received ]'; cat /mnt/received

@@ -1,5 +1,5 @@
 # Tests that an agent which cannot isolate jobs keeps its workers out of service, until its settings accept that.
-#: requires is_root && type setpriv pasta jq && unshare -mn true
+#: requires is_root && type setpriv pasta jq /usr/bin/python3 && unshare -mn true
 #: use basics
 #: use isolation
 #: unshare
@@ -20,10 +20,17 @@ isolated_host; agent restricted 'commands = false'; when_workers available 1; qu
 #> [exit 0]
 
 ## a container with several workers
-mount -t tmpfs -o mode=755 private /srv
-for file in passwd group; do cp /etc/$file /srv; mount --bind /srv/$file /etc/$file; done
-isolated_host; COUNT=2 agent container; why_out
+private_users; isolated_host; COUNT=2 agent container; why_out
 #> remuda-isolation: jobs get no private network: {}in a container of its own. To accept this, set the agent's network = "host"
+
+## a container without Landlock serves jobs only if cleaning covers every path that they can write to
+private_users; mount -t tmpfs -o mode=755 private /var/lib; isolated_host; chmod 755 /mnt; agent old_container; why_out; check old_container
+#> remuda-isolation: jobs can write to /mnt/scratch: use Linux 5.19 with Landlock{}set the agent's shared_paths = ["/"]
+#> {}the workers would stay out of service, because jobs can write to /mnt/scratch{}
+#> [exit 2]
+stop_agent; chmod 755 /mnt/scratch; mkdir -m 777 /mnt/cache; agent old_container 'shared_paths = ["/mnt/cache"]'
+job 'touch /mnt/cache/x /run/lock/x'; find /mnt/cache /run/lock -type f
+#> /mnt/cache/x
 
 ## a host that has lost passt serves its lease, and then leaves service
 isolated_host; COUNT=2 agent root; when_workers available 2; quiet remuda acquire; stop_agent
