@@ -9,22 +9,61 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use remuda_client::Client;
-use remuda_testbed::{Directory, Ports, Process, ReplicaOptions, ReplicaSet};
+use remuda_testbed::{Directory, Ports, Process, ReplicaOptions, ReplicaSet, settings};
 use remuda_wire::v1;
 
-use crate::cluster::{limits, setup_dir, until};
+use crate::cluster::{limits, until};
 use crate::isolation::{self, TEST_ROOT};
-use crate::kind::AgentSetup;
 use crate::observer::{self, ObservedPaths, Snapshot};
 
 /// The user of the unprivileged agent, who is logged in and has a home directory.
 const DEVELOPER_UID: u32 = 4242;
+
+/// The kinds of agent that isolate jobs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AgentKind {
+    Root,
+    User,
+    Fresh,
+    /// Root in one container per worker. The containers share `/run/lock` and `/srv` with the host.
+    Container,
+}
+
+impl AgentKind {
+    /// Returns the name of the agent's pool and directory.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Root => "root",
+            Self::User => "user",
+            Self::Fresh => "fresh",
+            Self::Container => "container",
+        }
+    }
+}
+
+/// Runs its arguments in a container with Docker's default capabilities, whose files are in `$D`. The container's only
+/// connections are to the host's port `$OUT`, and from the host to its port `$IN`.
+const CONTAINER: &str = r#"set -e; mkdir $D; cp /etc/passwd /etc/group $D
+    tunnel() { socat TCP-LISTEN:$1,bind=127.0.0.1,fork,nodelay UNIX:$D/$1,retry=100,interval=0.05 & }
+    exit_of_tunnel() { socat UNIX-LISTEN:$D/$1,fork TCP:127.0.0.1:$1,nodelay & }
+    inside() {
+        for directory in /tmp /var/tmp /dev/shm; do mount -t tmpfs container $directory; done
+        for directory in /var/lib /sys/fs/cgroup; do mount -t tmpfs -o mode=755 container $directory; done
+        for file in passwd group; do mount --bind $D/$file /etc/$file; done
+        ip link set lo up; tunnel $OUT; exit_of_tunnel $IN
+        kept=chown,dac_override,fowner,fsetid,kill,setgid,setuid,setpcap,net_bind_service,net_raw,sys_chroot,mknod
+        exec setpriv --bounding-set -all,+${kept//,/,+} "$@"
+    }
+    tunnel $IN; exit_of_tunnel $OUT; export -f tunnel exit_of_tunnel inside
+    unshare --pid --fork --mount-proc --net --ipc bash -ec 'inside "$@"' - "$@"
+    kill $(jobs -p)"#;
 
 /// Something that real jobs do. The scripts have the job's value in `$V`, and a directory of their own in `$D`.
 #[derive(Clone, Copy)]
@@ -106,10 +145,11 @@ async fn run(seeds: std::ops::Range<u64>) -> Result<()> {
     cluster.replicas[0].start_with(|command| command)?;
 
     let mut faults = Vec::new();
-    for setup in [AgentSetup::Strong, AgentSetup::User, AgentSetup::Fresh] {
-        let mut agent = start_agent(&cluster, setup).await?;
+    for setup in [AgentKind::Root, AgentKind::User, AgentKind::Fresh, AgentKind::Container] {
+        let began = Instant::now();
+        let agents = start_agents(&cluster, setup).await?;
         let pool = Pool { endpoint: &cluster.endpoints[0], setup };
-        pool.clean_workers().with_context(|| agent.tail())?;
+        pool.clean_workers().with_context(|| agents[0].tail())?;
         let before = observe_host()?;
 
         for seed in seeds.clone() {
@@ -124,7 +164,11 @@ async fn run(seeds: std::ops::Range<u64>) -> Result<()> {
             Ok(Some(()))
         });
         faults.extend(unchanged.await.err().map(|error| format!("{}: {error:#}", setup.name())));
-        agent.stop(limits::TIMEOUT).await?;
+        for mut agent in agents {
+            agent.hang_up();
+            ensure!(agent.ended(limits::TIMEOUT).await?.success(), "{}", agent.tail());
+        }
+        eprintln!("{:>9} {:>6} ms", setup.name(), began.elapsed().as_millis());
         isolation::run_shell("find /run/lock /srv/scratch -mindepth 1 -delete")?;
     }
 
@@ -152,20 +196,20 @@ fn prepare_host() -> Result<()> {
     ))
 }
 
-/// Creates a setup's pool, and starts an agent with two workers in it.
-async fn start_agent(cluster: &ReplicaSet, setup: AgentSetup) -> Result<Process> {
+/// Creates a setup's pool, and starts the agents of two workers in it.
+async fn start_agents(cluster: &ReplicaSet, setup: AgentKind) -> Result<Vec<Process>> {
     let name = setup.name();
-    let directory = setup_dir(setup).display().to_string();
+    let directory = format!("{TEST_ROOT}/{name}");
     isolation::run_shell(&match setup {
         // Older kernels do not support id-mapped mounts on tmpfs, so use ext4.
-        AgentSetup::Fresh => format!(
+        AgentKind::Fresh => format!(
             "set -e; mkdir {directory}; truncate -s 512M {directory}.img; mkfs.ext4 -qm0 {directory}.img
             mount -o loop {directory}.img {directory}; cd {directory}; mkdir -p system/etc system/usr
             cp -r /etc/passwd /etc/group /etc/java-* system/etc
             for link in bin lib lib64 sbin; do ln -s usr/$link system/$link; done"
         ),
         // This agent cannot tell its jobs' locks from its user's, so it removes none.
-        AgentSetup::User => format!("install -d -o {DEVELOPER_UID} {directory} && touch /run/lock/device.lock"),
+        AgentKind::User => format!("install -d -o {DEVELOPER_UID} {directory} && touch /run/lock/device.lock"),
         _ => format!("mkdir {directory}"),
     })?;
 
@@ -173,7 +217,7 @@ async fn start_agent(cluster: &ReplicaSet, setup: AgentSetup) -> Result<Process>
     let root = v1::RootSettings { from: format!("{directory}/system"), show, ..Default::default() };
     // The test's file systems are smaller than the default threshold.
     let health = v1::HealthSettings { disk_free_bytes: Some(8 << 20), ..Default::default() };
-    let root = (setup == AgentSetup::Fresh).then_some(root);
+    let root = (setup == AgentKind::Fresh).then_some(root);
     let spec = v1::PoolSpec { root, health: Some(health), ..Default::default() };
     let request = v1::CreatePoolRequest { pool_id: name.into(), spec: Some(spec), ..Default::default() };
     let client = Client::new(&cluster.endpoints)?;
@@ -184,15 +228,34 @@ async fn start_agent(cluster: &ReplicaSet, setup: AgentSetup) -> Result<Process>
     .await?;
 
     let worker = |index| format!("[[workers]]\npool = '{name}'\nname = 'w-{index}'\nlabels.index = '{index}'\n");
+    if setup == AgentKind::Container {
+        return (0..2).map(|index| start_container(cluster, &directory, index, &worker(index))).collect();
+    }
     let settings =
         format!("endpoints = {:?}\nstate_dir = '{directory}/state'\n{}{}", cluster.endpoints, worker(0), worker(1));
     let mut agent = Process::new(&isolation::program(), "agent", name, cluster.directory(), &settings)?;
     agent.start_with(|command| {
-        if setup == AgentSetup::User {
+        if setup == AgentKind::User {
             command.uid(DEVELOPER_UID).gid(DEVELOPER_UID).env("HOME", "/home/developer");
         }
         command.env("PATH", "/usr/sbin:/usr/bin").current_dir("/")
     })?;
+    Ok(vec![agent])
+}
+
+/// Starts the agent of one worker in a container, whose files are below `directory`.
+fn start_container(cluster: &ReplicaSet, directory: &str, index: u16, worker: &str) -> Result<Process> {
+    let directory = format!("{directory}/{index}");
+    let listen = cluster.ports.executions(index + 1);
+    let settings = settings::agent(&cluster.endpoints, format!("{directory}/state").as_ref(), &listen) + worker;
+    let name = format!("container-{index}");
+    let mut agent = Process::new(&isolation::program(), "agent", &name, cluster.directory(), &settings)?;
+
+    let port = |address: &str| address.rsplit(':').next().unwrap_or_default().to_owned();
+    let mut container = Command::new("bash");
+    container.args(["-c", CONTAINER, "-"]).arg(isolation::program());
+    container.env("D", directory).env("IN", port(&listen)).env("OUT", port(&cluster.endpoints[0]));
+    agent.start_through(container, |command| command.env("PATH", "/usr/sbin:/usr/bin").current_dir("/"))?;
     Ok(agent)
 }
 
@@ -212,10 +275,10 @@ fn observe_host() -> Result<Snapshot> {
         .collect())
 }
 
-/// The two workers of one agent.
+/// The two workers of one kind of agent.
 struct Pool<'a> {
     endpoint: &'a str,
-    setup: AgentSetup,
+    setup: AgentKind,
 }
 
 impl Pool<'_> {
