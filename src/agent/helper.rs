@@ -102,10 +102,10 @@ fn command_arguments(arguments: &[OsString], count: usize) -> Vec<OsString> {
     arguments[task.saturating_sub(count)..task].to_vec()
 }
 
-/// Starts a new session with standard input as its controlling terminal, and then runs `work`. Fails if this process
+/// Starts a new session with standard output as its controlling terminal, and then runs `work`. Fails if this process
 /// leads a process group.
 fn with_controlling_terminal(work: impl FnOnce() -> ExitCode) -> ExitCode {
-    let terminal = rustix::stdio::stdin();
+    let terminal = rustix::stdio::stdout();
     if let Err(error) = rustix::process::setsid().and_then(|_| rustix::process::ioctl_tiocsctty(terminal)) {
         log::say(&format!("cannot attach to the terminal: {error}"));
         return ExitCode::from(EXIT_NOT_EXECUTABLE);

@@ -17,6 +17,7 @@
 //!                  *.spare     space reserved for the job's final output
 //!                  control     a FIFO; each byte is a signal number, 0 for "check again", or "close this output"
 //!                  in.read     the job has read some of its input; in.end: no more input will come
+//!                  echo.off    the command's terminal does not echo its input
 //!                  out, err, in    streams (see spool)      work, home, run, tmp, var-tmp    the job's directories
 //!                  order       a stream that says how out and err were interleaved
 //!                  detached.json   the lease's secret, if the agent renews and returns the lease
@@ -112,7 +113,7 @@ pub(crate) use streams::read_output;
 pub(crate) use streams::{Reader, Stream, close_output, has_read_input, input_has_ended, output_len, write_input};
 pub(crate) use teardown::Teardown;
 pub(crate) use terminal::hang_up_terminal;
-pub(crate) use terminal::{TerminalSize, resize_terminal};
+pub(crate) use terminal::{TerminalSize, hides_input, resize_terminal};
 
 mod limits {
     use std::time::Duration;
@@ -153,6 +154,8 @@ pub(crate) struct JobSpec {
     pub merge_output: bool,
     /// The size of the terminal to run the command on, or `None` to use pipes.
     pub terminal: Option<TerminalSize>,
+    /// Whether standard input is a pipe although the command has a terminal.
+    pub piped_input: bool,
     /// A digest of the request, used to recognize a retry of an execution with an ID.
     pub digest: String,
     /// The extra directories that the pool lets the job write to, as written in the pool's settings.
@@ -268,6 +271,9 @@ pub(crate) struct Exit {
     /// The command's timeout, if it was stopped for exceeding it.
     #[serde(default)]
     pub exceeded_timeout: Option<Duration>,
+    /// Whether the lease had ended when the main process exited, if the supervisor reports it.
+    #[serde(default)]
+    pub stopped: Option<bool>,
 }
 
 impl Exit {
@@ -290,6 +296,7 @@ impl Exit {
             out_of_memory,
             output_left_open: self.output_left_open,
             exceeded_timeout: self.exceeded_timeout.and_then(|timeout| timeout.try_into().ok()),
+            stopped: self.stopped,
         }
     }
 }

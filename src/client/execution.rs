@@ -16,6 +16,7 @@ use remuda_wire::agent::v1::{
     LeaseProof, NamedExecution, RemoveOutputRequest, ResizeTerminalRequest, SignalExecutionRequest, TerminalSize,
     WriteInputRequest, WriteInputResponse, file_copy::Direction,
 };
+use tokio::sync::watch;
 use tonic::Code;
 
 use self::connection::AgentConnection;
@@ -92,6 +93,8 @@ pub struct Execution {
     unreachable_timeout: Option<Duration>,
     merge_output: bool,
     terminal: Option<TerminalSize>,
+    pipes_input: bool,
+    hides_input: watch::Sender<bool>,
     directory: String,
     no_cache: bool,
     timeout: Option<Duration>,
@@ -112,6 +115,8 @@ impl Client {
             unreachable_timeout: None,
             merge_output: false,
             terminal: None,
+            pipes_input: false,
+            hides_input: watch::Sender::new(false),
             directory: String::new(),
             no_cache: false,
             timeout: None,
@@ -146,6 +151,19 @@ impl Execution {
     #[must_use]
     pub fn at_terminal(self, rows: u16, columns: u16) -> Self {
         Self { terminal: Some(terminal_size(rows, columns)), ..self }
+    }
+
+    /// Gives a command in a pseudoterminal a pipe as its standard input, if it is started with input. Agents before
+    /// release 0.7.0 deliver that input to the terminal.
+    #[must_use]
+    pub fn piping_input(self) -> Self {
+        Self { pipes_input: true, ..self }
+    }
+
+    /// Returns a channel that says whether the command has turned off its terminal's echo, as for a password. It is
+    /// updated while you read an [`Attachment`].
+    pub fn watch_hidden_input(&self) -> watch::Receiver<bool> {
+        self.hides_input.subscribe()
     }
 
     /// Sets the directory in which the command starts, relative to the job's working directory.
@@ -277,6 +295,7 @@ impl Execution {
             execution,
             merge_output: self.merge_output,
             terminal: self.terminal,
+            piped_input: self.pipes_input,
             folder: self.directory.clone(),
             no_cache: self.no_cache,
             timeout: self.timeout.and_then(|timeout| timeout.try_into().ok()),

@@ -97,7 +97,7 @@ pub(crate) enum HelperTask {
     ///
     /// If `subreaper_record` is set, the helper instead records itself there and runs the command as its child.
     Enter { group: Option<PathBuf>, subreaper_record: Option<PathBuf>, words: usize },
-    /// Start a session on the terminal at standard input, and execute a command. The command precedes this task on the
+    /// Start a session on the terminal at standard output, and execute a command. The command precedes this task on the
     /// helper's command line, and `words` is the number of arguments that it occupies.
     AtTerminal { words: usize },
     /// Copy files inside the job's sandbox as `copy` describes, or execute a command there if `copy` is `None`. The
@@ -202,7 +202,7 @@ impl Launcher {
         self.build_command(command, &HelperTask::Enter { group, subreaper_record, words: command.len() })
     }
 
-    /// Builds a helper command that starts a session on the terminal at its standard input and executes `command`.
+    /// Builds a helper command that starts a session on the terminal at its standard output and executes `command`.
     pub(super) fn command_with_terminal(&self, command: &[String]) -> io::Result<Command> {
         self.build_command(command, &HelperTask::AtTerminal { words: command.len() })
     }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use super::limits;
+use super::terminal::ECHO_OFF_MARKER;
 use crate::host::LeasePaths;
 use crate::os::inotify;
 use crate::os::inotify::DirectoryWatch;
@@ -35,9 +36,9 @@ impl Changes {
     }
 }
 
-/// Returns `true` if a file with this name holds output or the job's exit status.
+/// Returns `true` if a file with this name holds output, the state of its terminal or the job's exit status.
 fn is_output_or_exit_file(name: &[u8]) -> bool {
-    name.starts_with(b"out.") || name.starts_with(b"err.") || name == b"exit.json"
+    name.starts_with(b"out.") || name.starts_with(b"err.") || name == b"exit.json" || name == ECHO_OFF_MARKER.as_bytes()
 }
 
 #[cfg(test)]

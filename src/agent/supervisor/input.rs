@@ -30,7 +30,7 @@ mod limits {
 }
 
 /// The Ctrl-D character, which signals the end of input to a program that reads lines from a terminal.
-const END_OF_TRANSMISSION: u8 = 4;
+pub(super) const END_OF_TRANSMISSION: u8 = 4;
 
 /// The state of a job's standard input.
 pub(super) struct JobInput {

@@ -9,6 +9,7 @@ use std::cell::RefCell;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
 use tokio::net::unix::pipe;
 
@@ -22,10 +23,10 @@ mod limits {
     pub(super) const CHUNK_BYTES: usize = 64 << 10;
     /// How long a job at its output limit waits for a reader that may never come.
     pub(super) const READER_GRACE_PERIOD: Duration = Duration::from_secs(10);
-    /// How long it waits for a reader that is expected: as long as clients wait for a silent host by default, plus the
-    /// time that they need to notice the silence. The wait is limited because the client may have been killed while
-    /// another process renews the lease.
-    pub(super) const EXPECTED_READER_TIMEOUT: Duration =
+    /// How long a terminal waits for a reader that is expected: as long as clients wait for a silent host by default,
+    /// plus the time that they need to notice the silence. The wait is limited because users leave named shells to work
+    /// in their absence.
+    pub(super) const TERMINAL_READER_TIMEOUT: Duration =
         remuda_client::execution::DEFAULT_AGENT_TIMEOUT.saturating_add(Duration::from_secs(30));
 }
 
@@ -34,6 +35,8 @@ pub(super) struct OutputPump {
     pub(super) pipe: Option<pipe::Receiver>,
     pub(super) spool: spool::SpoolWriter,
     stream: Stream,
+    /// How long the job waits for a reader that is expected.
+    expected_reader_timeout: Duration,
     /// The record of how the two streams are interleaved, which both pumps write to.
     order: Rc<RefCell<OrderWriter>>,
 }
@@ -41,20 +44,21 @@ pub(super) struct OutputPump {
 impl OutputPump {
     /// Creates the two pumps that copy a command's standard output and standard error to files in `directory`. Up to
     /// `max_bytes` of each stream are kept on disk.
-    pub(super) fn pair(directory: &Path, max_bytes: u64) -> io::Result<(Self, Self)> {
+    pub(super) fn pair(directory: &Path, max_bytes: u64, is_terminal: bool) -> io::Result<(Self, Self)> {
+        let expected_reader_timeout = if is_terminal { limits::TERMINAL_READER_TIMEOUT } else { Duration::MAX };
         let segment = (max_bytes / super::limits::OUTPUT_SEGMENTS).max(1);
         let order = Rc::new(RefCell::new(OrderWriter::open(directory)?));
         let pump = |stream: Stream| {
             let mut spool = spool::SpoolWriter::open(&directory.join(stream.name()), segment, max_bytes)?;
             spool.set_reader_timeout(limits::READER_GRACE_PERIOD);
-            io::Result::Ok(Self { pipe: None, spool, stream, order: Rc::clone(&order) })
+            io::Result::Ok(Self { pipe: None, spool, stream, expected_reader_timeout, order: Rc::clone(&order) })
         };
         Ok((pump(Stream::Stdout)?, pump(Stream::Stderr)?))
     }
 
-    /// Sets whether a client is expected to read the output, in which case the job waits longer before dropping any.
+    /// Sets whether a client is expected to read the output, in which case the job waits for it instead of dropping any.
     pub(super) fn expect_reader(&mut self, is_expected: bool) {
-        let timeout = if is_expected { limits::EXPECTED_READER_TIMEOUT } else { limits::READER_GRACE_PERIOD };
+        let timeout = if is_expected { self.expected_reader_timeout } else { limits::READER_GRACE_PERIOD };
         self.spool.set_reader_timeout(timeout);
     }
 

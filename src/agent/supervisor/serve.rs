@@ -61,6 +61,9 @@ mod limits {
     pub(super) const INPUT_POLL_INTERVAL: Duration = Duration::from_secs(1);
     /// How often the supervisor checks whether a teardown has ended. The processes need not be its own children.
     pub(super) const TEARDOWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+    /// How often the supervisor checks whether a silent command has turned off its terminal's echo. The kernel does not
+    /// announce that.
+    pub(super) const ECHO_POLL_INTERVAL: Duration = Duration::from_millis(100);
 }
 
 /// Runs the supervisor for the job whose records are in `directory`. `lease` is the lease's directory.
@@ -130,6 +133,8 @@ struct Supervisor {
     pending_exit: Option<Exit>,
     /// Whether the job's main process has exited or could not be started.
     exited: bool,
+    /// Whether the lease had ended when the main process exited.
+    was_stopped: bool,
     /// Whether this process has received SIGTERM, which only the host sends. The signal handler itself sets the flag,
     /// because the job gets the same signal and its exit may be noticed first.
     is_host_stopping: Arc<AtomicBool>,
@@ -143,7 +148,7 @@ impl Supervisor {
         mut record: SupervisorRecord,
         mut slots: ReservedRecords,
     ) -> io::Result<Self> {
-        let (out, err) = OutputPump::pair(directory, spec.output_bytes)?;
+        let (out, err) = OutputPump::pair(directory, spec.output_bytes, spec.terminal.is_some())?;
         let mut this = Self {
             folder: directory.to_path_buf(),
             lease: lease.to_path_buf(),
@@ -167,6 +172,7 @@ impl Supervisor {
             ending: None,
             pending_exit: None,
             exited: false,
+            was_stopped: false,
             is_host_stopping: Arc::default(),
         };
         let is_copy = matches!(spec.helper, Some(HelperWork::Copy(_)));
@@ -182,7 +188,7 @@ impl Supervisor {
             let root = spec.containment.root.as_ref().map(|root| root.wait_until_ready()).transpose()?;
             let ends = match spec.terminal {
                 None => open_pipes(spec.input, spec.merge_output),
-                Some(size) => terminal::open_pseudo_terminal(size, root),
+                Some(size) => terminal::open_pseudo_terminal(size, spec.piped_input, root),
             };
             let (theirs, ours) = ends?;
             io::Result::Ok((spec.process_spec(lease, record.grouped, root)?, (theirs, Some(ours))))
@@ -195,7 +201,7 @@ impl Supervisor {
             .and_then(|(spec, (theirs, ours))| Ok((sandbox::start_job_process(&spec, theirs)?, ours)));
         match started {
             Ok((started, ours)) => {
-                ours.map(|ours| this.take_pipe_ends(ours, spec.terminal.is_some())).transpose()?;
+                ours.map(|ours| this.take_pipe_ends(ours, spec)).transpose()?;
                 this.handle_job_started(started, &mut record)?;
                 this.timeout = spec.time_limit.map(|limit| TimeoutTimer::start(limit, Instant::now()));
                 // If this fails, the job can still be found as a descendant of this process.
@@ -213,19 +219,19 @@ impl Supervisor {
     }
 
     /// Takes ownership of the supervisor's ends of the job's pipes or terminal.
-    fn take_pipe_ends(&mut self, supervisor_ends: JobPipes, is_terminal: bool) -> io::Result<()> {
+    fn take_pipe_ends(&mut self, supervisor_ends: JobPipes, spec: &ExecutionSpec) -> io::Result<()> {
         self.err.pipe = Some(pipe::Receiver::from_owned_fd(supervisor_ends.stderr)?);
-        if is_terminal {
-            // A terminal is not a pipe, but can be read and written like one.
-            self.out.pipe = Some(pipe::Receiver::from_owned_fd_unchecked(supervisor_ends.stdout)?);
-            if let Some(terminal) = supervisor_ends.stdin {
+        // A terminal is not a pipe, but can be read and written like one.
+        self.out.pipe = Some(match spec.terminal {
+            Some(_) => pipe::Receiver::from_owned_fd_unchecked(supervisor_ends.stdout)?,
+            None => pipe::Receiver::from_owned_fd(supervisor_ends.stdout)?,
+        });
+        match supervisor_ends.stdin {
+            Some(terminal) if spec.terminal.is_some() && !spec.piped_input => {
                 self.input.attach_terminal(pipe::Sender::from_owned_fd_unchecked(terminal)?);
             }
-            return Ok(());
-        }
-        self.out.pipe = Some(pipe::Receiver::from_owned_fd(supervisor_ends.stdout)?);
-        if let Some(stdin) = supervisor_ends.stdin {
-            self.input.attach_pipe(pipe::Sender::from_owned_fd(stdin)?);
+            Some(stdin) => self.input.attach_pipe(pipe::Sender::from_owned_fd(stdin)?),
+            None => {}
         }
         Ok(())
     }
@@ -258,6 +264,7 @@ impl Supervisor {
         poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut sample_timer = tokio::time::interval_at(tokio::time::Instant::now() + SAMPLE_INTERVAL, SAMPLE_INTERVAL);
         sample_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut is_echo_off = false;
 
         loop {
             let is_childless = self.reap()?;
@@ -270,12 +277,17 @@ impl Supervisor {
                 return Ok(());
             }
 
+            let keyboard = self.out.pipe.as_ref().filter(|_| self.input.is_terminal_input());
+            let has_keyboard = keyboard.is_some();
+            is_echo_off = keyboard.is_some_and(|terminal| terminal::record_echo(terminal, &self.folder, is_echo_off));
+
             let out = self.out.available_capacity();
             let err = self.err.available_capacity();
             let is_output_blocked = (self.out.pipe.is_some() && out == 0) || (self.err.pipe.is_some() && err == 0);
             tokio::select! {
                 _ = children.recv() => {}
                 () = sleep_until(deadline) => {}
+                () = tokio::time::sleep(limits::ECHO_POLL_INTERVAL), if has_keyboard => {}
                 () = self.out.transfer_when_ready(out), if out > 0 => {}
                 () = self.err.transfer_when_ready(err), if err > 0 => {}
                 () = self.input.send_when_ready(), if self.input.has_pending_input() => {}
@@ -295,6 +307,10 @@ impl Supervisor {
                 _ = poll_timer.tick(), if is_output_blocked || self.input.is_open() || self.pending_exit.is_some() => {
                     self.record_exit();
                     self.input.poll();
+                    if is_output_blocked && self.has_lease_ended() {
+                        // The job's teardown must not wait for a client that has lost its lease.
+                        self.expect_reader(false);
+                    }
                 }
             }
         }
@@ -320,6 +336,7 @@ impl Supervisor {
     fn handle_job_exit(&mut self, code: i32, signal: i32) {
         assert!(!self.exited, "a job ends once");
         self.exited = true;
+        self.was_stopped = self.has_lease_ended();
         self.main = None;
         self.teardown = self.teardown_at_exit(signal);
         self.input.close();
@@ -362,6 +379,10 @@ impl Supervisor {
         self.set_exit(ending.code, ending.signal, ending.took, String::new());
         self.record_exit();
         None
+    }
+
+    fn has_lease_ended(&self) -> bool {
+        self.lease.join("stop").exists()
     }
 
     fn expect_reader(&mut self, is_expected: bool) {
@@ -449,6 +470,7 @@ impl Supervisor {
             cpu_time,
             output_left_open: self.is_output_open(),
             exceeded_timeout,
+            stopped: Some(self.was_stopped),
         });
     }
 
@@ -472,7 +494,7 @@ impl Supervisor {
     fn response_for_caller(&self, exit: &Exit) -> EnterResponse {
         let error = if interruption::was_interrupted(&self.folder) {
             "the command was interrupted, because its host or agent was shut down"
-        } else if self.lease.join("stop").exists() {
+        } else if self.has_lease_ended() {
             "the command was stopped, because its lease has ended"
         } else {
             return EnterResponse { exit: Some(exit.to_proto()), error: String::new() };

@@ -100,6 +100,8 @@ pub(crate) struct ExecutionSpec {
     #[serde(default)]
     pub(super) terminal: Option<TerminalSize>,
     #[serde(default)]
+    pub(super) piped_input: bool,
+    #[serde(default)]
     pub(super) time_limit: Option<TimeLimit>,
     #[serde(default)]
     pub(super) stop_grace: Duration,
@@ -296,6 +298,7 @@ pub(super) fn build_execution_spec(
         input: job.input,
         merge_output: job.merge_output,
         terminal: job.terminal,
+        piped_input: job.piped_input,
         time_limit: job.time_limit,
         stop_grace: job.stop_grace,
         skips_late_output: job.skips_late_output,

@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::process::Signal;
 use rustix::pty::OpenptFlags;
-use rustix::termios::{InputModes, OptionalActions, Winsize};
+use rustix::termios::{InputModes, LocalModes, OptionalActions, Winsize};
 use serde::{Deserialize, Serialize};
 
+use super::input::END_OF_TRANSMISSION;
 use super::spec::ExecutionSpec;
 use super::{send_control_byte, signal};
 use crate::host::LeasePaths;
@@ -23,6 +24,9 @@ use crate::sandbox::root::{LeaseRootFs, RootSpec};
 
 /// The file in an execution's directory that holds the requested terminal size.
 const TERMINAL_SIZE_FILE: &str = "size.json";
+
+/// The marker file that exists in an execution's directory while its terminal does not echo.
+pub(super) const ECHO_OFF_MARKER: &str = "echo.off";
 
 /// The directories of a system's terminfo database.
 const TERMINFO_DIRECTORIES: [&str; 4] = ["/etc/terminfo", "/lib/terminfo", "/usr/share/terminfo", "/usr/lib/terminfo"];
@@ -41,7 +45,11 @@ pub(crate) struct TerminalSize {
 
 /// Creates a pseudo-terminal, and returns the file descriptors for the command and those for the supervisor. All its
 /// output appears as standard output. If the job has its own root file system, `root` is the init process in it.
-pub(super) fn open_pseudo_terminal(size: TerminalSize, root: Option<Id>) -> io::Result<(JobPipes, JobPipes)> {
+pub(super) fn open_pseudo_terminal(
+    size: TerminalSize,
+    piped_input: bool,
+    root: Option<Id>,
+) -> io::Result<(JobPipes, JobPipes)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = root.map_or_else(|| Ok(rustix::pty::openpt(flags)?), LeaseRootFs::open_terminal)?;
     rustix::pty::unlockpt(&ours)?;
@@ -53,10 +61,34 @@ pub(super) fn open_pseudo_terminal(size: TerminalSize, root: Option<Id>) -> io::
     resize(&ours, size)?;
     // The non-blocking flag applies to all descriptors of this side.
     rustix::io::ioctl_fionbio(&ours, true)?;
-    let job = JobPipes { stdin: Some(theirs.try_clone()?), stdout: theirs.try_clone()?, stderr: theirs };
+
+    let (their_input, our_input) = if piped_input {
+        // Nobody can type, so a prompt on `/dev/tty` must not wait.
+        rustix::io::write(&ours, &[END_OF_TRANSMISSION])?;
+        io::pipe().map(|(reader, writer)| (OwnedFd::from(reader), OwnedFd::from(writer)))?
+    } else {
+        (theirs.try_clone()?, ours.try_clone()?)
+    };
+    let job = JobPipes { stdin: Some(their_input), stdout: theirs.try_clone()?, stderr: theirs };
     // A terminal has no separate standard error, so use a pipe that stays empty.
     let (silent, _) = io::pipe()?;
-    Ok((job, JobPipes { stdin: Some(ours.try_clone()?), stdout: ours, stderr: OwnedFd::from(silent) }))
+    Ok((job, JobPipes { stdin: Some(our_input), stdout: ours, stderr: OwnedFd::from(silent) }))
+}
+
+/// Updates the marker that tells clients whether the terminal echoes. `was_off` is the result of the previous call.
+/// Returns `true` if the marker now exists.
+pub(super) fn record_echo(terminal: impl AsFd, directory: &Path, was_off: bool) -> bool {
+    let is_off = rustix::termios::tcgetattr(terminal).is_ok_and(|modes| !modes.local_modes.contains(LocalModes::ECHO));
+    match (was_off, is_off) {
+        (false, true) => record::create_private_file(&directory.join(ECHO_OFF_MARKER)).is_ok(),
+        (true, false) => std::fs::remove_file(directory.join(ECHO_OFF_MARKER)).is_err(),
+        _ => was_off,
+    }
+}
+
+/// Returns `true` if an execution has a terminal that does not echo its input.
+pub(crate) fn hides_input(lease: &LeasePaths) -> bool {
+    lease.records().join(ECHO_OFF_MARKER).exists()
 }
 
 /// Returns a substitute `TERM` value for a terminal that the host's terminfo database does not know. Programs such as

@@ -226,7 +226,7 @@ impl ExecutionService for Executions {
             };
 
             let last = match sent {
-                Ok(Some(exit)) => Ok(AttachExecutionResponse { part: Some(Part::Exit(exit)) }),
+                Ok(Some(exit)) => Ok(AttachExecutionResponse { part: Some(Part::Exit(exit)), hides_input: None }),
                 Ok(None) => Err(not_found_error(&proof)),
                 Err(status) => Err(status),
             };

@@ -23,7 +23,7 @@ receives the output unchanged.
 
 With -f, the exit status is the job's, or 125 if the job was stopped, was lost or expired. \
 Press Ctrl-C to stop following the
-output. The job keeps running.
+output. The job keeps running. If output is missing, the status is 125 instead of 0, unless you pass --tail.
 
 Examples:
   remuda logs

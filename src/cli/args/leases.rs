@@ -60,6 +60,9 @@ pub(crate) struct LeaseRequestArgs {
     /// Whether the command has made up `job`, rather than the user.
     #[arg(skip)]
     pub(crate) is_job_generated: bool,
+    /// Whether the lease ends with the exit code of one command on the worker.
+    #[arg(skip)]
+    pub(crate) is_for_one_command: bool,
     /// Labels that the worker must have, in Kubernetes selector syntax, such as 'os=linux,arch in (x86,arm)'
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) selector: String,

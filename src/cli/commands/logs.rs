@@ -115,6 +115,7 @@ async fn print_job_output(
     printer: &mut JobOutputPrinter,
 ) -> Result<u8, Failure> {
     let mut seen = HashSet::new();
+    let mut is_whole = true;
     let commands = loop {
         let mut listed = reader.commands().await?;
         listed.commands.retain(|command| command.results.is_empty());
@@ -130,7 +131,7 @@ async fn print_job_output(
                     printer.note(&format!("remuda: {}", failure.message())).await?;
                     return Ok(EXIT_REMUDA_FAILED);
                 }
-                printed => printed?,
+                printed => is_whole &= printed?,
             }
         }
 
@@ -163,7 +164,7 @@ async fn print_job_output(
         printer.note(&format!("remuda: {}", jobs::describe_job_ending(job))).await?;
     }
 
-    Ok(match job.as_ref().map(|job| (job.state(), job.exit_code)) {
+    let status = match job.as_ref().map(|job| (job.state(), job.exit_code)) {
         _ if !args.follow => 0,
         Some((State::Stopped | State::Lost | State::Expired, _)) => EXIT_REMUDA_FAILED,
         // A CI runner exits with 0 even if its job has failed.
@@ -172,20 +173,26 @@ async fn print_job_output(
         Some((_, Some(code))) => u8::try_from(code).unwrap_or(EXIT_REMUDA_FAILED),
         Some((State::Succeeded, None)) => 0,
         _ => own.map_or(EXIT_REMUDA_FAILED, shell_status),
-    })
+    };
+    Ok(if status == 0 && !is_whole && args.tail.is_none() { EXIT_REMUDA_FAILED } else { status })
 }
 
+/// Prints one command's output. Returns `false` if the host has lost some of it.
 async fn print_command_output(
     reader: &mut JobReader,
     command: &JobCommand,
     args: &LogsArgs,
     printer: &mut JobOutputPrinter,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     if !command.readable {
-        return printer.note("remuda: this command's output was not kept; it went only to its caller").await;
+        printer.note("remuda: this command's output was not kept; it went only to its caller").await?;
+        // Only the main command's output is always meant to be kept.
+        return Ok(!command.id.is_empty());
     }
 
-    let ends = [command.stdout_bytes, command.stderr_bytes];
+    let mut ends = [command.stdout_bytes, command.stderr_bytes];
+    let mut may_grow = command.running && args.follow;
+    let mut is_whole = true;
     let mut offsets = if args.tail.is_some() { ends.map(|end| end.saturating_sub(TAIL_SEARCH_BYTES)) } else { [0; 2] };
     // With `--tail`, buffer the output until it is known which lines are the last.
     let mut tail = args.tail.map(|lines| (lines, Vec::new()));
@@ -228,6 +235,7 @@ async fn print_command_output(
                 continue;
             }
             if missed > 0 {
+                is_whole = false;
                 printer
                     .note(&format!(
                         "remuda: {} are left out here: the host keeps only the end of the output",
@@ -238,10 +246,21 @@ async fn print_command_output(
             printer.print(stream, chunk.data).await?;
         }
 
-        if ended || (has_no_data && !args.follow) {
-            return Ok(());
+        if ended && std::mem::take(&mut may_grow) {
+            // Only the final size shows whether the end is missing, as after a full disk.
+            let listed = reader.commands().await?.commands;
+            ends = listed.iter().find(|it| it.id == command.id).map_or(ends, |it| [it.stdout_bytes, it.stderr_bytes]);
+        } else if ended || (has_no_data && !args.follow) {
+            break;
         }
     }
+
+    let missed = ends[0].saturating_sub(offsets[0]) + ends[1].saturating_sub(offsets[1]);
+    if missed > 0 {
+        let missed = formatting::format_size(missed);
+        printer.note(&format!("remuda: the host could not store the last {missed} of the output")).await?;
+    }
+    Ok(is_whole && missed == 0)
 }
 
 /// Returns the number of bytes of standard output and of standard error in these pieces.

@@ -39,7 +39,7 @@ use crate::commands::remote::exit_status::{
 use crate::commands::remote::forward::{JobCommand, JobEnd, merge_output_if_shared};
 use crate::commands::remote::lease_terms::{self, LeaseTerms};
 use crate::commands::remote::terminal::{self, pass_on_ctrl_c, start_and_forward_command};
-use crate::commands::remote::worker_return::{CleaningWaitMode, return_worker};
+use crate::commands::remote::worker_return::{CleaningWaitMode, return_worker, warn_of_failed_return};
 use crate::commands::remote::{JOB_KEY_LABEL, program_name};
 use crate::commands::root::prepare_roots_or_return;
 use crate::commands::traces::context::{JobTrace, TraceParent};
@@ -88,6 +88,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
     let mut wanted = args.wanted;
     let trace_parent = TraceParent::inherit(&mut wanted.job_label)?;
     wanted.is_job_generated = wanted.job.is_none();
+    wanted.is_for_one_command = true;
     report.job = Some(wanted.job.get_or_insert_with(|| names::generate_job_name(program_name(&args.command))).clone());
 
     let wait_timeout = waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT);
@@ -152,8 +153,12 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
         return Err(stopped);
     }
 
-    match conclude(end, returned) {
+    match conclude(end, returned, args.wait_clean) {
         Conclusion::Exited(exit) => exit.final_status(fetched, "job"),
+        Conclusion::ExitedUnreturned(exit, failure) => {
+            warn_of_failed_return(&lease, &failure);
+            exit.final_status(fetched, "job")
+        }
         Conclusion::Signalled(signal) => Ok(exit_status_for_signal(signal)),
         Conclusion::ReturnFailed(failure) => terms.explain_expiry(Err(failure)).await,
         Conclusion::RunFailed { failure, return_failure } => {
@@ -183,6 +188,9 @@ pub(super) async fn acquire_worker(
     }
     if files.no_cache {
         caches::request_reset(&mut request);
+    }
+    if wanted.is_for_one_command && request.job_labels.len() < caches::MAX_CLIENT_LABELS {
+        request.job_labels.insert(remuda_wire::REMOTE_COMMAND_LABEL.to_owned(), "true".to_owned());
     }
 
     let acquire = async |asked: &_| client.acquire_reachable(asked, |_| ()).await;

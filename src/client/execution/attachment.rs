@@ -102,6 +102,7 @@ impl<'a> Attachment<'a> {
         };
         self.outage = None;
         self.execution.record_response();
+        self.execution.hides_input.send_replace(false);
         let stream = self.stream.insert(stream);
         stream.message().await.map_err(|status| Error::from_status(&status))
     }
@@ -114,6 +115,10 @@ impl<'a> Attachment<'a> {
     }
 
     fn handle_message(&mut self, message: AttachExecutionResponse) -> Option<Output> {
+        if let Some(hides_input) = message.hides_input {
+            self.execution.hides_input.send_replace(hides_input);
+        }
+
         let (seen, chunk, make): (&mut u64, _, fn(Vec<u8>) -> Output) = match message.part? {
             Part::Stdout(chunk) => (&mut self.stdout, chunk, Output::Stdout),
             Part::Stderr(chunk) => (&mut self.stderr, chunk, Output::Stderr),

@@ -7,7 +7,7 @@ use crate::event::Note;
 use crate::id::{JobId, PoolId, SecretHash, Token, WorkerId};
 use crate::limits;
 use crate::model::job::{ACQUIRED_AS_LABEL, EndedJob, HOST_LABEL, JobEnd, LiveJob, Visit, Visitor};
-use crate::model::lease::JobOutcome;
+use crate::model::lease::{JobOutcome, REMOTE_COMMAND_LABEL};
 use crate::model::worker::{AuditInfo, Cause, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
@@ -40,12 +40,22 @@ impl Entry<'_> {
             None => JobEnd::from_lease_end(lease, cause, (outcome, ending.exit_code), worker.session.is_some()),
         };
 
+        let cuts_command_short = self.has_feature_level(limits::HOLDERS_LEVEL)
+            && lease.job_labels.contains_key(REMOTE_COMMAND_LABEL)
+            && (ending.audit.is_some() || ending.exit_code.is_none());
+        let (end, exit_code) = if end == JobEnd::Succeeded && cuts_command_short {
+            let actor = ending.audit.as_ref().map_or(&lease.holder, |audit| &audit.actor).clone();
+            (JobEnd::Stopped { actor, reason: "its worker was returned".into() }, None)
+        } else {
+            (end, ending.exit_code)
+        };
+
         Some(EndedJob {
             job: lease.job.clone(),
             worker: id.clone(),
             epoch: lease.epoch,
             end,
-            exit_code: ending.exit_code,
+            exit_code,
             holder: lease.holder.clone(),
             labels: lease.job_labels.clone(),
             agent: worker.agent.clone(),

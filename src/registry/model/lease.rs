@@ -22,6 +22,10 @@ use crate::time::{LogTime, Millis, Moment};
 /// stop. The holder stops that command before the lease could expire, and confirms that with a return.
 pub const LOCAL_COMMAND_LABEL: &str = "remuda/local-command";
 
+/// The job label with which an acquire says that the lease is for one command on the worker, and that the holder
+/// returns the worker with that command's exit code. Any other return ends the command, so the job has not succeeded.
+pub const REMOTE_COMMAND_LABEL: &str = "remuda/remote-command";
+
 /// The lease of a Busy worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {

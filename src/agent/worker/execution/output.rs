@@ -9,7 +9,7 @@ use tonic::Status;
 use super::refusal::job_lost_error;
 use super::{execution_state, run_blocking_io};
 use crate::host::LeasePaths;
-use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream};
+use crate::supervisor::{Changes, ExecutionState, Exit, Reader, Stream, hides_input};
 
 mod limits {
     /// The maximum number of bytes in one output message. It is large for throughput, but well below gRPC's default
@@ -31,6 +31,7 @@ pub(super) async fn send_output(
     let changes = Changes::of(lease);
     let mut readers = (Reader::new(lease, Stream::Stdout, stdout), Reader::new(lease, Stream::Stderr, stderr));
     let mut is_announced = false;
+    let mut is_input_hidden = false;
 
     loop {
         // Check the state before reading. A command that had ended by then has written all of its output.
@@ -38,6 +39,12 @@ pub(super) async fn send_output(
         if !is_announced && matches!(state, ExecutionState::Running { .. }) {
             let lease = lease.clone();
             is_announced = run_blocking_io(move || Ok(Reader::announce_client(&lease).is_ok())).await?;
+        }
+
+        if hides_input(lease) != is_input_hidden {
+            is_input_hidden = !is_input_hidden;
+            let part = Some(Part::Stdout(OutputChunk { offset: readers.0.offset(), data: Vec::new() }));
+            let _ = parts.send(Ok(AttachExecutionResponse { part, hides_input: Some(is_input_hidden) })).await;
         }
 
         let mut is_caught_up = false;
@@ -92,7 +99,7 @@ async fn report_truncated_stream_ends(
 
 async fn send_response_part(parts: &mpsc::Sender<Result<AttachExecutionResponse, Status>>, part: Part) {
     // If the client has disconnected, the calling task is dropped at its next await point.
-    let _ = parts.send(Ok(AttachExecutionResponse { part: Some(part) })).await;
+    let _ = parts.send(Ok(AttachExecutionResponse { part: Some(part), hides_input: None })).await;
 }
 
 /// Reads the next chunks of standard output and standard error on a blocking thread. Returns the two readers along with

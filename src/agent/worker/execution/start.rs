@@ -159,6 +159,7 @@ impl Executions {
             folder: request.folder,
             env: request.env.into_iter().collect(),
             input: request.input,
+            piped_input: request.piped_input && request.input,
             merge_output: request.merge_output,
             folders: assigned.folders,
             cache: assigned.cache,

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * Each requested variable is either passed unchanged, or a warning explains why it is not.
+//! * Each requested variable that has a value is either passed unchanged or refused.
 
 use std::collections::HashMap;
 use std::env::VarError;
@@ -18,28 +18,24 @@ pub(crate) fn parse_env_args(assignments: &[String]) -> Result<HashMap<String, S
     for set in assignments {
         let (name, value) = match set.split_once('=') {
             Some(("", _)) => return Err(Failure::usage(format!("--env {set}: must be NAME=VALUE or NAME"))),
-            Some((name, value)) => (name, value.to_owned()),
-            None => match std::env::var(set) {
-                Ok(value) => (set.as_str(), value),
-                Err(VarError::NotPresent) => {
-                    streams::print_note(format_args!("remuda: --env {set} has no effect: it is not set locally"));
-                    continue;
-                }
-                Err(VarError::NotUnicode(_)) => {
-                    streams::print_note(format_args!(
-                        "remuda: --env {set} has no effect: its local value is not UTF-8"
-                    ));
-                    continue;
-                }
-            },
+            Some((name, value)) => (name, Ok(value.to_owned())),
+            None => (set.as_str(), std::env::var(set)),
         };
-
         if is_reserved_variable(name) {
-            streams::print_note(format_args!(
-                "remuda: --env {name} has no effect: that variable is reserved for the agent"
-            ));
+            return Err(Failure::usage(format!(
+                "--env {name} is reserved for the agent; set it in the command, as in -- env {name}=.. CMD"
+            )));
         }
-        env.insert(name.to_owned(), value);
+
+        match value {
+            Ok(value) => drop(env.insert(name.to_owned(), value)),
+            Err(VarError::NotPresent) => {
+                streams::print_note(format_args!("remuda: --env {name} has no effect: it is not set locally"));
+            }
+            Err(VarError::NotUnicode(_)) => {
+                return Err(Failure::usage(format!("--env {name}: its local value is not UTF-8")));
+            }
+        }
     }
     Ok(env)
 }

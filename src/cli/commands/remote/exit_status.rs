@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use remuda_wire::agent::v1::ExitStatus;
 use remuda_wire::image::NOT_FOUND_IN_IMAGE;
+use remuda_wire::reasons;
 
 use super::local_program::missing_on_worker_hint;
 use crate::commands::jobs::{OUTPUT_LEFT_OPEN, describe_out_of_memory, describe_timeout};
@@ -32,11 +33,15 @@ pub(crate) struct JobExit {
 
 impl JobExit {
     /// Returns the exit status for this process after the remote command has finished. If the command succeeded, fails
-    /// if output was lost or if downloading its result files (`fetched`) failed. `command_kind` is what the error
-    /// message calls the command.
+    /// if it had been asked to stop, if output was lost or if downloading its result files (`fetched`) failed.
+    /// `command_kind` is what the error message calls the command.
     pub(crate) fn final_status(&self, fetched: Result<(), Failure>, command_kind: &str) -> Result<u8, Failure> {
         explain_exit(&self.status);
         match (shell_status(&self.status), fetched) {
+            (0, _) if self.status.stopped() => Err(Failure::JobLost {
+                message: format!("the {command_kind} was stopped, because its lease has ended"),
+                reason: reasons::LEASE_ENDED.name.to_owned(),
+            }),
             (0, Err(failure)) => Err(failure),
             (0, Ok(())) if self.missing > 0 => Err(Failure::other(format!(
                 "the {command_kind} succeeded, but {} bytes of its output were lost",

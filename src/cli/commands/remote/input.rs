@@ -298,7 +298,7 @@ impl StdinReader {
 
 /// Returns `true` if this process may read the terminal. A background process would be stopped by reading, and
 /// non-canonical mode means that another program in our pipeline is reading keys.
-fn may_read_terminal(terminal: BorrowedFd<'_>) -> bool {
+pub(super) fn may_read_terminal(terminal: BorrowedFd<'_>) -> bool {
     let foreground = os::is_in_foreground_of(terminal).unwrap_or(true);
     foreground && rustix::termios::tcgetattr(terminal).map_or(true, |now| now.local_modes.contains(LocalModes::ICANON))
 }

@@ -18,6 +18,7 @@ use rustix::io::Errno;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios};
 use tokio::sync::{mpsc, oneshot};
 
+use super::input::may_read_terminal;
 use super::output_writer::wait_until_ready;
 
 /// The number of bytes read from the terminal at a time, which is enough for a pasted page.
@@ -50,6 +51,34 @@ impl Drop for RawTerminal {
         // If the terminal is gone, there is nothing to restore.
         let _ = rustix::termios::tcsetattr(rustix::stdio::stdin(), OptionalActions::Now, &self.before);
     }
+}
+
+/// A guard that keeps the terminal from echoing what the user types.
+#[derive(Debug)]
+pub(crate) struct HiddenInput;
+
+impl HiddenInput {
+    /// Turns the echo off. Returns `None` if it is already off, or if another program controls the terminal.
+    pub(crate) fn new() -> Option<Self> {
+        if set_echo(false) { Some(Self) } else { None }
+    }
+}
+
+impl Drop for HiddenInput {
+    fn drop(&mut self) {
+        set_echo(true);
+    }
+}
+
+/// Turns the terminal's echo on or off, unless another program controls the terminal. Returns `true` if it has changed.
+fn set_echo(is_on: bool) -> bool {
+    let stdin = rustix::stdio::stdin();
+    let Ok(mut modes) = rustix::termios::tcgetattr(stdin) else { return false };
+    if modes.local_modes.contains(LocalModes::ECHO) == is_on || !may_read_terminal(stdin) {
+        return false;
+    }
+    modes.local_modes.set(LocalModes::ECHO, is_on);
+    rustix::termios::tcsetattr(stdin, OptionalActions::Now, &modes).is_ok()
 }
 
 /// Reads the complete lines that the user typed before the terminal is switched to raw mode, including each Ctrl-D that

@@ -1,7 +1,8 @@
 //! Runs a command in a pseudo-terminal on the worker, for `remuda shell` and for `-t`.
 //!
 //! If the user is at a terminal, it is put in raw mode and every key is sent, including Ctrl-C. Otherwise, as in a CI
-//! job or a pipeline, input and signals are forwarded as for any other command.
+//! job or a pipeline, input and signals are forwarded as for any other command. Input from a pipe or a file reaches the
+//! command through a pipe, because a terminal would cut long lines and interpret control characters.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,12 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use remuda_client::execution::Execution;
 use remuda_client::{Client, Lease};
+use rustix::fs::FileType;
 use rustix::termios::isatty;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use super::forward::{JobCommand, JobEnd, forward_io, start_and_forward};
-use super::raw_terminal::{self, RawTerminal};
+use super::raw_terminal::{self, HiddenInput, RawTerminal};
 use super::relayed_signals::RelayedSignals;
 use crate::error::Failure;
 use crate::os::is_in_foreground;
@@ -37,7 +39,13 @@ pub(crate) fn with_terminal_if(is_wanted: bool, execution: Execution) -> Executi
         return execution;
     }
     let (rows, columns) = raw_terminal::terminal_size();
-    execution.at_terminal(rows, columns)
+    execution.at_terminal(rows, columns).piping_input()
+}
+
+/// Returns `true` if our standard input is data, as opposed to a terminal or `/dev/null`.
+fn is_input_data() -> bool {
+    rustix::fs::fstat(rustix::stdio::stdin())
+        .is_ok_and(|input| FileType::from_raw_mode(input.st_mode) != FileType::CharacterDevice)
 }
 
 /// Adds the local `TERM` to a command's environment, unless it is set there.
@@ -68,7 +76,7 @@ pub(crate) async fn start_and_forward_command(
 
     let mut relayed = RelayedSignals::listen()?;
     tokio::select! {
-        started = execution.start_os(job.command, env, false) => started?,
+        started = execution.start_os(job.command, env, job.input && is_input_data()) => started?,
         signal = signals.next() => return Ok(JobEnd::Signalled(signal, None)),
     };
 
@@ -81,7 +89,29 @@ pub(crate) async fn start_and_forward_command(
         let execution = Arc::clone(execution);
         tokio::spawn(async move { execution.write(0, &[], true).await });
     }
-    forward_io(execution, client, lease, job.input, Some(signals), &mut relayed).await
+    tokio::select! {
+        biased;
+        failure = mirror_echo(execution), if job.input && isatty(rustix::stdio::stdin()) => Err(failure),
+        end = forward_io(execution, client, lease, job.input, Some(signals), &mut relayed) => end,
+    }
+}
+
+/// Hides what the user types for as long as the command's terminal does, as at a password prompt. Returns only
+/// if it cannot do so.
+async fn mirror_echo(execution: &Execution) -> Failure {
+    let mut hides_input = execution.watch_hidden_input();
+    // While this process is stopped or in the background, the user's shell sets the terminal's mode.
+    let mut resumed = match signal(SignalKind::from_raw(rustix::process::Signal::CONT.as_raw())) {
+        Ok(resumed) => resumed,
+        Err(error) => return Failure::other(format!("cannot use this terminal: {error}")),
+    };
+    loop {
+        let _hidden = (*hides_input.borrow_and_update()).then(HiddenInput::new);
+        tokio::select! {
+            Ok(()) = hides_input.changed() => {}
+            _ = resumed.recv() => {}
+        }
+    }
 }
 
 /// Connects the local terminal to that of a running command until the command exits, the user disconnects or the lease

@@ -85,6 +85,15 @@ pub(crate) async fn return_worker(
     wait_for_cleaning(client, lease, &begun?, wait, signals).await
 }
 
+/// Reports a failed return that does not affect the exit status.
+pub(crate) fn warn_of_failed_return(lease: &Lease, failure: &Failure) {
+    crate::output::streams::print_note(format_args!(
+        "warning: cannot return {}, which becomes free without a return: {}",
+        lease.worker(),
+        remuda_daemon::escape::line(&failure.message())
+    ));
+}
+
 /// Waits for the cleaning that followed a stop, an expiry or someone else's return. The caller reports the end of the
 /// lease, so problems with the cleaning are only printed.
 async fn wait_for_cleaning_of_ended_lease(client: &Client, lease: &Lease, signals: &mut TerminationSignals) {

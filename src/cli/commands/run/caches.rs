@@ -8,7 +8,7 @@ use crate::commands::remote::lease_terms::LeaseTerms;
 use crate::output::streams::print_note;
 
 /// The number of labels that a job may have before the replica adds `team`.
-const MAX_CLIENT_LABELS: usize = 63;
+pub(super) const MAX_CLIENT_LABELS: usize = 63;
 
 /// Makes a request reset the caches of its job key on all workers, or warns if that is not possible.
 pub(super) fn request_reset(request: &mut Acquire) {

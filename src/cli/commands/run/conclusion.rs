@@ -10,9 +10,11 @@ use crate::error::Failure;
 pub(super) enum Conclusion {
     /// The job exited, and its worker was returned.
     Exited(JobExit),
+    /// The job exited by itself, but its worker could not be returned. The lease has ended or will expire.
+    ExitedUnreturned(JobExit, Failure),
     /// This signal interrupted the job or the wait for its worker's return.
     Signalled(i32),
-    /// The job ran, but its worker could not be returned.
+    /// The worker could not be returned, and either the caller depends on its cleaning or the job may be unfinished.
     ReturnFailed(Failure),
     /// Remuda could not run the job to its end. The return may have failed too.
     RunFailed { failure: Failure, return_failure: Option<Failure> },
@@ -33,8 +35,19 @@ pub(super) fn job_result(end: Option<&JobEnd>) -> (JobOutcome, Option<u8>) {
 
 /// Chooses the first failure, or else the first signal, or else the job's exit. `returned` holds the signal that
 /// interrupted the wait for the return, if any.
-pub(super) fn conclude(end: Result<JobEnd, Failure>, returned: Result<Option<i32>, Failure>) -> Conclusion {
+///
+/// A failed return does not replace the result of a job that has ended by itself, unless the caller `waits_clean`.
+pub(super) fn conclude(
+    end: Result<JobEnd, Failure>,
+    returned: Result<Option<i32>, Failure>,
+    waits_clean: bool,
+) -> Conclusion {
     match (end, returned) {
+        (Ok(JobEnd::Exited(exit)), Err(failure @ Failure::Return(_)))
+            if !waits_clean && exit.status.stopped == Some(false) =>
+        {
+            Conclusion::ExitedUnreturned(exit, failure)
+        }
         (Err(failure), returned) => Conclusion::RunFailed { failure, return_failure: returned.err() },
         (Ok(_), Err(failure)) => Conclusion::ReturnFailed(failure),
         (Ok(JobEnd::Signalled(signal, _)), Ok(_)) | (Ok(JobEnd::Exited(_)), Ok(Some(signal))) => {
@@ -46,6 +59,7 @@ pub(super) fn conclude(end: Result<JobEnd, Failure>, returned: Result<Option<i32
 
 #[cfg(test)]
 mod tests {
+    use remuda_client::{Error, WorkerReturnError};
     use remuda_wire::agent::v1::ExitStatus;
 
     use super::*;
@@ -94,14 +108,28 @@ mod tests {
             (Err(failure()), Ok(Some(15)), "run failed"),
             (Err(failure()), Err(failure()), "both failed"),
         ] {
-            let actual = match conclude(end, returned) {
-                Conclusion::Exited(exit) => format!("exit {}", exit.status.code),
+            let actual = match conclude(end, returned, false) {
+                Conclusion::Exited(exit) | Conclusion::ExitedUnreturned(exit, _) => {
+                    format!("exit {}", exit.status.code)
+                }
                 Conclusion::Signalled(signal) => format!("signal {signal}"),
                 Conclusion::ReturnFailed(_) => "return failed".to_owned(),
                 Conclusion::RunFailed { return_failure: None, .. } => "run failed".to_owned(),
                 Conclusion::RunFailed { return_failure: Some(_), .. } => "both failed".to_owned(),
             };
             assert_eq!(actual, expected);
+        }
+    }
+
+    #[test]
+    fn a_failed_return_keeps_only_the_status_of_a_job_that_ended_by_itself() {
+        for (stopped, waits_clean, keeps_status) in
+            [(Some(false), false, true), (Some(false), true, false), (Some(true), false, false), (None, false, false)]
+        {
+            let end = exited(ExitStatus { stopped, ..status(0) }, false);
+            let failure = WorkerReturnError::Refused(Error::agent_unreachable("silent".to_owned()));
+            let conclusion = conclude(Ok(end), Err(failure.into()), waits_clean);
+            assert_eq!(matches!(conclusion, Conclusion::ExitedUnreturned(..)), keeps_status, "{stopped:?}");
         }
     }
 }

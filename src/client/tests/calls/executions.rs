@@ -135,16 +135,16 @@ fn client_and_key(agent: SocketAddr) -> (Client, LeaseKey) {
 
 fn out(offset: u64, data: &str) -> Result<AttachExecutionResponse, Status> {
     let chunk = OutputChunk { offset, data: data.as_bytes().to_vec() };
-    Ok(AttachExecutionResponse { part: Some(Part::Stdout(chunk)) })
+    Ok(AttachExecutionResponse { part: Some(Part::Stdout(chunk)), hides_input: None })
 }
 
 fn err(offset: u64, data: &str) -> Result<AttachExecutionResponse, Status> {
     let chunk = OutputChunk { offset, data: data.as_bytes().to_vec() };
-    Ok(AttachExecutionResponse { part: Some(Part::Stderr(chunk)) })
+    Ok(AttachExecutionResponse { part: Some(Part::Stderr(chunk)), hides_input: None })
 }
 
 fn exit(code: i32) -> Result<AttachExecutionResponse, Status> {
-    Ok(AttachExecutionResponse { part: Some(Part::Exit(ExitStatus { code, ..Default::default() })) })
+    Ok(AttachExecutionResponse { part: Some(Part::Exit(ExitStatus { code, ..Default::default() })), hides_input: None })
 }
 
 async fn collect_output(answers: Vec<Parts>) -> (Vec<Output>, Vec<(u64, u64)>) {

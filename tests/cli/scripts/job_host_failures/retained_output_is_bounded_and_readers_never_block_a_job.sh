@@ -7,10 +7,20 @@ up; remuda run --job loud -- sh -c 'echo begun; until [ -e go ]; do sleep 0.05; 
 when 'grep begun all'; remuda logs -f loud > output 2> notes & reader=$!; when 'grep begun output'
 kill -STOP $reader; go; wait $holder; wc -l < all
 #> 5000001
-kill -CONT $reader; wait $reader; tail -n 1 output
+kill -CONT $reader; wait $reader; echo $?; tail -n 1 output
+#> 125
 #> 5000000
 sort -u notes | tail -n 1
 #> remuda: {} are left out here: the host keeps only the end of the output
+remuda logs loud &> /dev/null; echo $?; remuda logs -f --tail 1 loud
+#> 125
+#> 5000000
+
+## the end of the output is missing, as after a full disk
+up; remuda run --wait-clean --job cut -- seq 5000 > /dev/null; rm ~/agent/jobs/*/out.*016384
+remuda logs cut > /dev/null
+#> remuda: the host could not store the last {} of the output
+#> [exit 125]
 
 ## failed jobs stay for longer, and a detached one until it is read
 up; noisy='head -c 60000 /dev/urandom'; remuda run -d --job unread -- sh -c "$noisy"

@@ -34,8 +34,8 @@ exits 127 '-- sh -c' $RUN 'echo hello'
 exits 127 'remuda cp' $RUN ./build.sh
 exits 125 '-- <CMD>' remuda run --pool default echo hello
 exits 125 1048576 eval '$RUN true $(printf "%0100000d " {1..11})'
-A=$'\377' exits 0 'not UTF-8' remuda run --pool default --env A -- true
-exits 0 '--env TMPDIR has no effect' remuda run --pool default --env TMPDIR=/scratch -- true
+A=$'\377' exits 125 'not UTF-8' remuda run --pool default --env A -- true
+exits 125 'reserved for the agent' remuda run --pool default --env TMPDIR=/scratch -- true
 exits 125 '[a-z]' remuda run --pool Default -- true
 #> [exit 0]
 

@@ -35,7 +35,29 @@ remuda run -nt -- printenv PAGER | cat -v; remuda run -nt -e PAGER=less -- print
 #> cat^M
 #> less^M
 printf abc | remuda run -t -- timeout --foreground 20 wc -c | cat -v
-#> abc3^M
+#> 3^M
+
+## piped input arrives unchanged, and a prompt does not wait for keys
+{ head -c 10000 /dev/zero | tr '\0' a; printf '\3\4\r\177\n'; } > data
+job='test -t 1 && ! read -r key < /dev/tty && cksum'
+for sum in "$(head data | remuda run -t -- sh -c "$job")" "$(remuda run -t -- sh -c "$job" < data)"; do
+  [ "$sum" = "$(cksum < data)"$'\r' ] && echo same
+done
+#> same
+#> same
+
+## a password stays hidden although the output is redirected
+echo 'read -r name; echo ready; sleep 0.2; read -rs word; echo "got ${#word}"; read -r last; stty -echo; sleep 0.3' > job.sh
+echoes() { stty -F "$(< ../tty)" -a | grep -q ' echo '; }
+(when 'test -s ../tty'; echo name; when 'grep ready ../output && ! echoes'; echo secret; when 'grep got ../output && echoes'
+  echo last; when 'grep restored ../seen') |
+  raw 'tty > ../tty; mode=$(stty -g); remuda run -t . -- bash job.sh 2>&1 | cat > ../output
+    [ $mode = $(stty -g) ] && echo restored' > ../seen
+tr -d '\r' < ../seen; grep -o 'got 6\|secret' ../output
+#> name
+#> last
+#> restored
+#> got 6
 
 ## stored output keeps the character after invalid UTF-8 in a terminal
 remuda run --job latin -- printf '\3511 failed\n' > /dev/null; typed 'remuda logs latin' | grep -c '�1 failed'
