@@ -88,7 +88,7 @@ class Leases:
         self._all.append(lease)
         return worker
 
-    def _lease(self, pool: str, options: dict[str, Any]) -> Worker:
+    def _lease(self, pool: str | None, options: dict[str, Any]) -> Worker:
         from remuda import Unavailable  # noqa: PLC0415
 
         if self._connection_error and not self._all:
@@ -213,7 +213,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the `--remuda-*` options."""
     group = parser.getgroup("remuda", "Remuda workers for the fixtures remuda_worker and remuda_lease")
     group.addoption("--remuda-cluster", help="login saved by `remuda login` to use (default: REMUDA_CLUSTER)")
-    group.addoption("--remuda-pool", default="default", help="pool to lease workers from (default: %(default)s)")
+    group.addoption("--remuda-pool", help="pool to lease workers from (default: $REMUDA_POOL, or `default`)")
     group.addoption("--remuda-selector", default="", help="labels that workers must have, such as os=linux,!gpu")
     group.addoption(
         "--remuda-wait",

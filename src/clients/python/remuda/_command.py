@@ -92,6 +92,8 @@ class LocalOptions(TypedDict, total=False):
 
 # Variables that describe the local machine. A copy of `os.environ` must not override the worker's values for them.
 HOST_SPECIFIC_VARIABLES = re.compile(r"PATH|HOME|PWD|OLDPWD|SHLVL|_|USER|LOGNAME|SHELL|XDG_.*_(HOME|DIR)")
+# Variables that only the agent may set. The exceptions configure clients, which a job may use too.
+RESERVED_VARIABLES = re.compile(r"TMPDIR|REMUDA_(?!(ENDPOINTS|PROXY|CACERT|HOST_TIMEOUT|OUTPUT|LOG|LOG_FORMAT)$).*")
 SHELL_VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # Matches a plain program name or path, as opposed to shell code.
 PROGRAM_NAME = re.compile(r"[\w./+-]+")
@@ -242,16 +244,18 @@ def _argv(args: Args, *, shell: bool, executable: Argument | None) -> list[str]:
 
 
 def _environment(env: Mapping[Any, Any]) -> dict[str, str]:
-    """Return the variables to send. If `env` is a copy of `os.environ`, omit the unchanged ones that are host-specific."""
+    """Return the variables to send, without those from `os.environ` that describe this machine. Refuse reserved ones."""
     variables = {_to_str(name): _to_str(value) for name, value in env.items()}
     if any(not name or "=" in name for name in variables):
         raise ValueError("illegal environment variable name")
-    if os.environ.keys() <= variables.keys():
-        return {
-            name: value
-            for name, value in variables.items()
-            if not HOST_SPECIFIC_VARIABLES.fullmatch(name) or value != os.environ.get(name)
-        }
+    is_copy = os.environ.keys() <= variables.keys()
+
+    for name, value in list(variables.items()):
+        is_reserved = RESERVED_VARIABLES.fullmatch(name)
+        if value == os.environ.get(name) and (is_reserved or (is_copy and HOST_SPECIFIC_VARIABLES.fullmatch(name))):
+            del variables[name]
+        elif is_reserved:
+            raise ValueError(f"{name} is reserved for the agent: set it in the command, as in `env {name}=.. CMD`")
     return variables
 
 

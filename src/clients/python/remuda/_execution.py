@@ -24,7 +24,7 @@ from remuda._timeouts import wait_for
 from remuda._token import is_loopback
 from remuda.agent.v1 import execution_pb2
 from remuda.errors import TLS_FAILED, UNREACHABLE, Error, LeaseLost, Unavailable, invalid
-from remuda.v1 import lease_pb2
+from remuda.v1 import lease_pb2, pool_pb2
 
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
@@ -45,6 +45,8 @@ LEASE_LOOKUP_OPTIONS = CallOptions(2.0, 2.0)
 CLEANUP_TIMEOUT = 2.0
 # The seconds that a command has to exit after SIGTERM, once its timeout has expired.
 TERMINATE_GRACE_PERIOD = 5.0
+# The least number of seconds that a job has for its teardown after it was stopped. The pool's `lease.stop_grace` may be longer.
+MIN_STOP_GRACE = 5.0
 # The maximum bytes of input in one call, which is half of the agent's limit.
 INPUT_CHUNK_SIZE = 512 << 10
 # The initial delay in seconds when the agent's input buffer is full. It doubles up to MAX_RETRY_DELAY.
@@ -63,6 +65,7 @@ class Execution:
         self._started = asyncio.Event()
         self._started_at = 0.0
         self._has_responded = False
+        self._teardown_deadline: float | None = None
         self._input_offset = 0
         self._is_input_offset_known = True
         self._identifier: dict[str, Any] = {"lease": lease.proof}
@@ -82,9 +85,10 @@ class Execution:
         work = asyncio.create_task(self._start_and_follow(request, stdin))
         is_killed = False
         try:
-            await self.while_held(asyncio.wait({work}, timeout=timeout))
+            await self.while_held(asyncio.wait({work}, timeout=timeout), awaits_teardown=True)
             if work.done():
                 return work.result()
+            self.check_held()
             running_for = asyncio.get_running_loop().time() - self._started_at if self._started.is_set() else 0.0
 
             # An outage may only have delayed the result of a command that exited in time, so ask before stopping it.
@@ -133,10 +137,13 @@ class Execution:
         await self.start(request)
         return await self.follow(stdin)
 
-    async def while_held(self, work: Awaitable[T]) -> T:
-        """Await `work`, but cancel it and raise the lease's error if the lease is lost or the job is interrupted."""
+    async def while_held(self, work: Awaitable[T], *, awaits_teardown: bool = False) -> T:
+        """Await `work`, but cancel it and raise the lease's error if the lease is lost or the job is interrupted.
+
+        With `awaits_teardown`, a command that is being stopped first gets its grace period, in which it may still write.
+        """
         task = asyncio.ensure_future(work)
-        lease_lost = asyncio.create_task(self._lease.error_event.wait())
+        lease_lost = asyncio.create_task(self._wait_until_lost(awaits_teardown=awaits_teardown))
         try:
             check_process()
             await asyncio.wait({task, lease_lost}, return_when=asyncio.FIRST_COMPLETED)
@@ -149,6 +156,31 @@ class Execution:
                 task.cancel()
                 await asyncio.wait({task})
             del task
+
+    async def _wait_until_lost(self, *, awaits_teardown: bool) -> None:
+        await self._lease.error_event.wait()
+        is_stopping = self._started.is_set() and self._lease.error and self._lease.error.reason == "LEASE_ENDED"
+        if not (awaits_teardown and is_stopping):
+            return
+
+        now = asyncio.get_running_loop().time
+        if self._teardown_deadline is None:
+            grace = MIN_STOP_GRACE
+            with suppress(Error):
+                request = pool_pb2.GetPoolRequest(name=self._lease.worker.partition("/workers/")[0])
+                found = await self._lease.cluster.call(request, pool_pb2.GetPoolResponse, LEASE_LOOKUP_OPTIONS)
+                grace = max(grace, found.response.pool.spec.lease.stop_grace.ToTimedelta().total_seconds())
+            self._teardown_deadline = now() + grace
+        await asyncio.sleep(self._teardown_deadline - now())
+
+    def _check_not_stopped(self, exit_status: execution_pb2.ExitStatus) -> None:
+        """Raise an error if the end of the lease has ended the command, unless the program has given the lease up."""
+        if exit_status.stopped or not exit_status.HasField("stopped"):
+            self.check_held()
+        # The agent learns of the end before the next renewal does. A command that handles SIGTERM may exit with 0.
+        if exit_status.stopped and not (self._lease.is_over or self._lease.is_returning):
+            message = f"the command was stopped, because the lease of {self._lease.worker} has ended"
+            raise LeaseLost("LEASE_ENDED", message, grpc.StatusCode.FAILED_PRECONDITION)
 
     async def is_agent_reachable(self) -> bool:
         """Return whether the agent responds before the retries run out. A permanent error counts as a response."""
@@ -268,6 +300,7 @@ class Execution:
                     if part.HasField("exit"):
                         _warn_of_oom_kills(self._lease.worker, part.exit)
                         _warn_of_open_output(self._lease.worker, part.exit)
+                        self._check_not_stopped(part.exit)
                         await self._remove_output()
                         return part.exit
                     if part.HasField("stdout"):
@@ -277,7 +310,7 @@ class Execution:
             except Error as exc:
                 outage = outage or Outage(self._lease.cluster.host_timeout)
                 if not self._should_retry(outage, exc):
-                    raise self._translate_error(exc) from None
+                    raise self._lease.error or self._translate_error(exc) from None
             finally:
                 if stream:
                     stream.close()

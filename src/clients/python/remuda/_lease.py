@@ -68,6 +68,8 @@ class Lease:
         """The `boot_time` until which the lease is certainly valid."""
         self.renew_at = boot_time()
         self.is_over = False
+        self.is_returning = False
+        """Whether this client has sent a return, which may end the lease before its response arrives."""
         self.has_requested_command = False
         self.has_given_up_on_agent = False
         """Whether the holder has tried to start a command or a copy."""
@@ -198,6 +200,7 @@ class Lease:
             agent_unreachable=agent_unreachable,
             after_exit=enclosing_job == (self.worker, str(self.epoch)),
         )
+        self.is_returning = True
         try:
             response = await self._send_return(request)
         except Error as exc:

@@ -9,7 +9,7 @@ import select
 import sys
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from subprocess import DEVNULL, PIPE, STDOUT, SubprocessError
 from typing import IO, Any, Protocol
 
@@ -48,7 +48,7 @@ class TextCodec:
 
     @property
     def _errors(self) -> str:
-        return self.errors or ("strict" if self.encoding else "replace")
+        return self.errors or "strict"
 
     def read(self, file: IO[bytes]) -> io.TextIOWrapper:
         """Wrap a binary file for reading text."""
@@ -56,12 +56,11 @@ class TextCodec:
 
     def write(self, file: IO[bytes], *, line_buffering: bool) -> io.TextIOWrapper:
         """Wrap a binary file for writing text."""
-        errors = self.errors or "strict"
-        return io.TextIOWrapper(file, self._encoding, errors, write_through=True, line_buffering=line_buffering)
+        return io.TextIOWrapper(file, self._encoding, self._errors, write_through=True, line_buffering=line_buffering)
 
     def encode(self, text: str) -> bytes:
         """Encode text for the command's input."""
-        return text.encode(self._encoding, self.errors or "strict")
+        return text.encode(self._encoding, self._errors)
 
     def decoder(self) -> io.IncrementalNewlineDecoder:
         """Return an incremental decoder that also translates line endings."""
@@ -202,11 +201,12 @@ class Sink:
             file.write(self._decoder.decode(data))
             self._takes_text = True
 
-    def result(self, *, text: bool) -> str | bytes | None:
-        """Return the captured output, or None if it was not captured."""
+    def result(self, *, text: bool, is_partial: bool = False) -> str | bytes | None:
+        """Return the captured output, or None if it was not captured. Partial output may end within a character."""
         if self.captured is None:
             return None
-        return self._text.decoder().decode(bytes(self.captured), final=True) if text else bytes(self.captured)
+        codec = replace(self._text, errors=self._text.errors or "replace") if is_partial else self._text
+        return codec.decoder().decode(bytes(self.captured), final=True) if text else bytes(self.captured)
 
 
 def write_all(descriptor: int, data: bytes) -> None:

@@ -224,8 +224,9 @@ class RunningCommand:
     async def wait(self, timeout: float | None) -> int:
         """Wait for the command to exit, and return its exit status."""
         self._buffer_all_output()
-        await self._execution.while_held(asyncio.wait({self._reading}, timeout=timeout))
+        await self._execution.while_held(asyncio.wait({self._reading}, timeout=timeout), awaits_teardown=True)
         if not self.is_done:
+            self._execution.check_held()
             unread = (pipe.unread if pipe else None for pipe in (self.out, self.err))
             raise subprocess.TimeoutExpired(self._command.args, timeout or 0, *unread)
         return self.status()
@@ -278,7 +279,7 @@ class RunningCommand:
         for other in self._pipes:
             if other is not pipe:
                 other.raise_limit(UNREAD_PIPE_LIMIT)
-        data = await self._execution.while_held(pipe.read(size))
+        data = await self._execution.while_held(pipe.read(size), awaits_teardown=True)
         if not data and not pipe.is_abandoned:
             await asyncio.wait({self._reading})
             if not self._reading.cancelled():

@@ -151,12 +151,14 @@ class Worker:
         execution = self._prepare_command(command, out, err)
         result = await execution.run(command.request, input_source, timeout)
         await command.end()
-        captured = out.result(text=codec is not None), None if err is out else err.result(text=codec is not None)
+        sinks = [out] if err is out else [out, err]
         if result is None:
-            raise subprocess.TimeoutExpired(args, timeout or 0, *captured)
+            partial = (sink.result(text=codec is not None, is_partial=True) for sink in sinks)
+            raise subprocess.TimeoutExpired(args, timeout or 0, *partial)
         code = command.status(result)
         self._exit_code = code if code >= 0 else 128 - code
         check_output_complete(execution, code)
+        captured = [sink.result(text=codec is not None) for sink in sinks]
         if check and code:
             raise subprocess.CalledProcessError(code, args, *captured)
         return subprocess.CompletedProcess(args, code, *captured)

@@ -185,7 +185,7 @@ class Client:
     @_leasing
     async def lease(  # noqa: PLR0913
         self,
-        pool: str = "default",
+        pool: str | None = None,
         *,
         wait: float | timedelta = 0,
         selector: Selector = "",
@@ -199,8 +199,9 @@ class Client:
     ) -> Worker:
         """Lease a worker from a pool, and renew the lease until the worker is returned.
 
-        `pool` is a pool's name, or a specific worker such as `ci/w-1`. `selector` restricts the workers by their labels,
-        as in `os=linux,!gpu` or `{"os": "linux"}`. `job` sets the job's id, which is random by default.
+        `pool` is a pool's name, or a specific worker such as `ci/w-1`. It defaults to `REMUDA_POOL`, or else to `default`.
+        `selector` restricts the workers by their labels, as in `os=linux,!gpu` or `{"os": "linux"}`. `job` sets the job's
+        id, which is random by default.
 
         `wait` is how long to wait for a free worker, up to a day. By default, the call raises `NoAvailableWorker`
         immediately if none is free. `ttl` is how long the lease lasts without a renewal. Both accept seconds or a
@@ -218,7 +219,7 @@ class Client:
     async def lease_all(  # noqa: PLR0913
         self,
         count: int,
-        pool: str = "default",
+        pool: str | None = None,
         *,
         wait: float | timedelta = 0,
         selector: Selector = "",
@@ -246,7 +247,7 @@ class Client:
 
     def _acquire_request(  # noqa: PLR0913, PLR0917
         self,
-        pool: str,
+        pool: str | None,
         selector: Selector,
         ttl: float | timedelta | None,
         job: str | None,
@@ -254,7 +255,7 @@ class Client:
         priority: int,
     ) -> lease_pb2.AcquireWorkerRequest:
         request = lease_pb2.AcquireWorkerRequest(
-            pool=_full_name(pool),
+            pool=_full_name((read_variable("REMUDA_POOL") or "default") if pool is None else pool),
             job_id=job or f"run-{uuid.uuid4().hex}",
             job_labels=job_labels,
             selector=_format_selector(selector),
@@ -394,6 +395,8 @@ class Client:
             actor=self._holder,
         )
 
+        if own_lease := self._leases.get((name, epoch)):
+            own_lease.is_returning = True
         response = (await self._cluster.call(request, lease_pb2.ReturnWorkerToPoolResponse, RETURN_OPTIONS)).response
         if own_lease := self._leases.get((name, response.epoch)):
             own_lease.record_return_by_job(response.return_name)

@@ -272,3 +272,11 @@ with remuda.connect().lease(wait=60) as worker:
         if (event.epoch, event.kind) == (int(epoch), "WORKER_RETURNING"):
             assert event.cause == "RETURNED"
             break
+
+
+def test_the_pool_defaults_to_the_variable(cluster, monkeypatch):
+    monkeypatch.setenv("REMUDA_POOL", "missing")
+    for lease in (cluster.client.lease, lambda: cluster.client.lease_all(2)):
+        with pytest.raises(remuda.Error, match="missing"):
+            lease()
+    cluster.client.lease("default", wait=60).give_back()

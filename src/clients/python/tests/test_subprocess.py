@@ -518,3 +518,25 @@ def test_launch_script_names_a_missing_interpreter_in_any_shell(shell, program, 
     command = [*shell.split(), "-c", _command.LAUNCH_SCRIPT, "M ", tmp_path, "", program, program]
     env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
     assert subprocess.run(command, stdout=PIPE, stderr=STDOUT, text=True, check=False, env=env).stdout == output
+
+
+def test_invalid_text_raises_unless_errors_are_replaced(worker):
+    invalid = ["printf", "a\\377"]
+    assert (
+        outcome(worker.run, invalid, **CAPTURED) is outcome(subprocess.run, invalid, **CAPTURED) is UnicodeDecodeError
+    )
+    assert worker.run(invalid, errors="replace", **CAPTURED).stdout == "a\ufffd"
+    with worker.start(invalid, stdout=PIPE, text=True) as process, pytest.raises(UnicodeDecodeError):
+        process.stdout.read()
+    # A timeout can cut a character in two.
+    with pytest.raises(subprocess.TimeoutExpired):
+        worker.run("printf '\\303'; exec sleep 600", shell=True, timeout=0.5, **CAPTURED)
+
+
+def test_reserved_variables_are_refused_unless_they_are_inherited(worker, monkeypatch):
+    monkeypatch.setenv("TMPDIR", "/local")
+    for env in ({"TMPDIR": "/x"}, {**os.environ, "REMUDA_JOB": "x"}):
+        with pytest.raises(ValueError, match="reserved for the agent"):
+            worker.run(["true"], env=env)
+    env = {**os.environ, "REMUDA_LOG": "debug"}
+    assert worker.run("test $TMPDIR != /local && echo $REMUDA_LOG", shell=True, env=env, **CAPTURED).stdout == "debug\n"
