@@ -154,8 +154,8 @@ local path that contains a colon as ./a:b.
 If TO is a directory, FROM is copied into it under the same name. Use FROM/. to copy only the contents. \
 Existing files with the
 same names are replaced, and other files are kept. The destination does not change until all data has arrived. \
-File modes and
-modification times are preserved.
+File modes are
+preserved. Files get the present time, in the order of their original modification times.
 
 Examples:
   remuda cp src w-1:
@@ -320,7 +320,7 @@ pub(crate) enum Command {
     /// Stop waiting or running jobs, and return their workers to the pool
     #[command(aliases = ["cancel", "kill"])]
     Stop(StopArgs),
-    /// Download the files that a finished `remuda run --detach --fetch` job collected
+    /// Download the `--fetch` files of a job that was detached or has lost its client
     Fetch(FetchResultsArgs),
     /// Run Gitea, GitHub, Buildkite or GitLab CI jobs, each on its own worker (experimental)
     #[command(subcommand, after_help = runners::RUNNERS_HELP_FOOTER)]

@@ -1,8 +1,7 @@
 //! Determines which local files `remuda run .` uploads to a worker.
 //!
-//! These are the tracked and untracked files that git sees in the whole work tree, in their current state on disk.
-//! `.remudaignore` can exclude more files or include ignored ones. Outside a git repository, all files are uploaded.
-//! With `--git`, `repository.rs` adds a `.git` for the job. The upload itself is in `commands/copy/project.rs`.
+//! `selection.rs` chooses the files, and with `--git`, `repository.rs` adds a `.git` for the job. The upload itself is
+//! in `commands/copy/project.rs`.
 //!
 //! # Invariants
 //!
@@ -12,33 +11,34 @@
 mod git;
 mod key;
 mod repository;
-mod snapshot;
+mod selection;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
-use std::{fs, io};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+use std::{fs, io, thread};
 
 use remuda_daemon::atomic_file::Durability;
 use remuda_daemon::files;
-use remuda_transfer::project::{FILES_MAX, Rules, Source, is_in_git_directory, reject_if_too_broad};
-use remuda_transfer::shown;
-use remuda_wire::agent::v1::{IgnoreFile, ProjectDone};
+use remuda_transfer::project::{Snapshot, Source, reject_if_too_broad};
+use remuda_transfer::{Report, as_path, shown};
 
+use crate::commands::copy::errors::CopyErrors;
 use crate::error::Failure;
 use crate::output::streams::print_note;
 use crate::state::atomic_file;
-pub(crate) use git::list_committed;
+use crate::state::scratch::ScratchDir;
 use repository::Store;
-pub(crate) use snapshot::Snapshot;
+use selection::Selection;
 
-/// The name of Remuda's ignore files, which use `.gitignore` syntax.
-const IGNORE_FILE: &str = ".remudaignore";
-/// The maximum total size in bytes of all `.remudaignore` files and git's local exclude patterns. They are sent to the
-/// worker in one message.
-const MAX_IGNORE_PATTERN_BYTES: usize = 1 << 20;
+/// The number of attempts to take a snapshot of a project whose files keep changing.
+const MAX_SNAPSHOT_ATTEMPTS: u32 = 3;
+/// How long a job waits before its project is copied. A free worker is usually granted sooner.
+const COPY_DELAY: Duration = Duration::from_millis(30);
 
 /// The project that contains a directory given on the command line.
 #[derive(Debug, Clone)]
@@ -61,10 +61,40 @@ pub(crate) struct Project {
 /// A project's files, ready to be uploaded.
 #[derive(Debug)]
 pub(crate) struct Listing {
-    pub(crate) source: Source,
-    /// The cache directories that hold the generated `.git` files in `source`. They must stay open until the upload has
-    /// ended, so that no other command deletes those files.
+    pub(crate) snapshot: Arc<Snapshot>,
+    /// The cache directories that hold the generated `.git` files of the snapshot. They must stay open until the upload
+    /// has ended, so that no other command deletes those files.
     _stores: Vec<Store>,
+    /// The thread that copies the files. It returns the directory that holds the copies.
+    copier: Option<thread::JoinHandle<Option<ScratchDir>>>,
+    stops_copying: Arc<AtomicBool>,
+}
+
+impl Listing {
+    /// Starts to copy the files to a private directory, so that the user can edit them while the job waits.
+    pub(crate) fn start_copying(&mut self) {
+        let (snapshot, should_stop) = (Arc::clone(&self.snapshot), Arc::clone(&self.stops_copying));
+        self.copier = Some(thread::spawn(move || {
+            thread::park_timeout(COPY_DELAY);
+            let parent =
+                (!should_stop.load(Ordering::Relaxed)).then(|| cache_directory().unwrap_or_else(std::env::temp_dir))?;
+            let directory = ScratchDir::create(&parent, "remuda-queued-").ok()?;
+            snapshot.copy_files(directory.path(), &should_stop);
+            Some(directory)
+        }));
+    }
+
+    pub(crate) fn stop_copying(&self) {
+        self.stops_copying.store(true, Ordering::Relaxed);
+        self.copier.iter().for_each(|copier| copier.thread().unpark());
+    }
+}
+
+impl Drop for Listing {
+    fn drop(&mut self) {
+        self.stop_copying();
+        drop(self.copier.take().map(thread::JoinHandle::join));
+    }
 }
 
 impl Project {
@@ -133,217 +163,62 @@ impl Project {
     /// Returns the number that identifies this checkout's build products on a worker. It is never 0. A new clone at the
     /// same path gets another number, if the file system records when files were created.
     pub(crate) fn checkout_id(&self) -> u64 {
-        let created = self.creation_time().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+        let root = if self.is_repository { self.top.join(".git") } else { self.top.clone() };
+        let created = fs::symlink_metadata(root).and_then(|found| found.created()).ok();
+        let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
         let hash = blake3::keyed_hash(directory_id(&self.top).as_bytes(), &created.as_nanos().to_le_bytes());
         u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes")).max(1)
     }
 
-    /// Returns the time at which this checkout was made, or `None` if the file system does not record it.
-    pub(crate) fn creation_time(&self) -> Option<SystemTime> {
-        let root = if self.is_repository { self.top.join(".git") } else { self.top.clone() };
-        fs::symlink_metadata(root).and_then(|found| found.created()).ok()
-    }
-
-    /// Returns `true` if this is a git clone in which nothing has been committed, merged or stashed.
-    pub(crate) fn is_new_clone(&self) -> bool {
-        self.has_git && git::is_new_clone(&self.top)
-    }
-
-    /// Fails if the directory that the user named is gone. An upload skips missing files, so it would send nothing.
-    pub(crate) fn require_directory(&self) -> Result<(), Failure> {
-        let directory = self.top.join(&self.work_dir);
-        if directory.is_dir() {
-            return Ok(());
-        }
-        Err(Failure::other(format!("cannot send {}: it has been moved or deleted", shown(&directory))))
-    }
-
-    /// Lists the paths of the files to upload, and returns them with the rules and patterns that exclude the others.
-    fn list_paths(&self) -> Result<(git::WorkTreeFiles, Rules, ProjectDone), Failure> {
-        let git::WorkTreeFiles { mut paths, repositories, empty_submodules } =
-            if self.has_git { git::list_files(&self.top)? } else { git::WorkTreeFiles::default() };
-        let mut ignored = ProjectDone { git: self.entries.is_none(), ..ProjectDone::default() };
-        if self.has_git {
-            ignored.excludes = git::exclude_patterns(&self.top)?;
-        }
-
-        let mut rules = Rules::default();
-        let parents = paths.iter().filter_map(|path| as_path(path).parent());
-        self.read_rules_up_to_root(parents.chain([Path::new(&self.work_dir)]), &mut rules, &mut ignored)?;
-
-        if !self.has_git || rules.bring_any() {
-            let mut found = self.walk(&mut rules, &mut ignored)?;
-            self.drop_unintended_git_files(&mut found, &rules, &ignored);
-            let parents = found.iter().filter_map(|path| as_path(path).parent());
-            self.read_rules_up_to_root(parents, &mut rules, &mut ignored)?;
-            paths.extend(found);
-        }
-        paths.retain(|path| rules.ignore(as_path(path), false) != Some(true));
-        if self.sends_git {
-            // A `!` pattern must not mix the real repository, which may hold credentials, into the job's.
-            paths.retain(|path| !is_in_git_directory(path));
-        }
-        paths.extend((!self.work_dir.is_empty()).then(|| self.work_dir.clone().into_bytes()));
-        paths.sort_unstable();
-        paths.dedup();
-        Ok((git::WorkTreeFiles { paths, repositories, empty_submodules }, rules, ignored))
-    }
-
-    /// Lists the files to upload.
+    /// Takes a snapshot of the files to upload.
     pub(crate) fn list_files(&self) -> Result<Listing, Failure> {
-        self.require_directory()?;
-        let (git::WorkTreeFiles { paths, repositories, empty_submodules }, rules, ignored) = self.list_paths()?;
-        for submodule in empty_submodules {
-            let name = shown(as_path(&submodule));
+        let warnings = CopyErrors::default();
+        let collected = warnings.clone();
+        let mut report = Report::new(move |line| collected.report(line));
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            let (source, stores) = self.list_source(attempt == 1)?;
+            match Snapshot::take(source, &mut report).map(Arc::new) {
+                Ok(snapshot) => {
+                    warnings.finish(false)?;
+                    return Ok(Listing { snapshot, _stores: stores, copier: None, stops_copying: Arc::default() });
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted && attempt < MAX_SNAPSHOT_ATTEMPTS => {}
+                Err(error) => return Err(Failure::other(error.to_string())),
+            }
+        }
+    }
+
+    fn list_source(&self, prints_notes: bool) -> Result<(Source, Vec<Store>), Failure> {
+        let Selection { files, rules, ignored, .. } = Selection::of(self)?;
+        for submodule in files.empty_submodules.iter().filter(|_| prints_notes) {
+            let name = shown(as_path(submodule));
             print_note(format_args!("remuda: submodule {name} is not checked out, so it will be empty on the worker"));
         }
 
-        if paths.len() > FILES_MAX {
-            return Err(self.too_many_files_error());
-        }
-        if ignored.excludes.len() + ignored.ignore_files.iter().map(|file| file.text.len()).sum::<usize>()
-            > MAX_IGNORE_PATTERN_BYTES
-        {
-            return Err(Failure::usage(format!("the patterns of {IGNORE_FILE} and git's excludes exceed 1 MiB")));
-        }
-
         let cache = cache_directory();
-        let index = index_file(&self.top);
-        let key = cache.as_deref().and_then(signing_key).unwrap_or_else(rand::random);
         let mut source = Source {
             top: self.top.clone(),
-            paths,
+            paths: files.paths,
             external: HashMap::new(),
-            list_committed: |_| HashSet::new(),
             id: directory_id(&self.top).as_bytes().to_vec(),
             checkout: self.checkout_id(),
-            fetch_history: fetch_history_file(&self.top),
-            key,
-            index,
+            key: cache.as_deref().and_then(signing_key).unwrap_or_else(rand::random),
+            index: index_file(&self.top),
             ignored,
         };
 
         let mut stores = Vec::new();
-        for prefix in repositories.iter().filter(|_| self.sends_git) {
+        for prefix in files.repositories.iter().filter(|_| self.sends_git) {
             // Leave out the history of a submodule that `.remudaignore` excludes, either by name or file by file.
-            let is_sent = has_path_with_prefix(&source.paths, prefix);
-            if prefix.is_empty() || is_sent && rules.ignore(as_path(prefix), true) != Some(true) {
+            if prefix.is_empty()
+                || has_path_with_prefix(&source.paths, prefix) && !rules.excludes(as_path(prefix), true)
+            {
                 stores.push(repository::add_repository(&mut source, prefix, cache.as_deref())?);
             }
         }
-        Ok(Listing { source, _stores: stores })
-    }
-
-    fn too_many_files_error(&self) -> Failure {
-        Failure::usage(format!("{} has more than {FILES_MAX} files: exclude some with {IGNORE_FILE}", shown(&self.top)))
-    }
-
-    /// Reads the ignore files in these directories and in their parents, even if git ignores those files.
-    fn read_rules_up_to_root<'a>(
-        &self,
-        directories: impl Iterator<Item = &'a Path>,
-        rules: &mut Rules,
-        ignored: &mut ProjectDone,
-    ) -> Result<(), Failure> {
-        let distinct: HashSet<&Path> = directories.collect();
-        let with_parents: BTreeSet<&Path> = distinct.into_iter().flat_map(Path::ancestors).collect();
-        with_parents.into_iter().try_for_each(|directory| self.read_ignore_rules(directory, rules, ignored))
-    }
-
-    /// Drops the files in `.git` that a pattern such as `!config` matches by accident, as they may hold credentials. A
-    /// file stays if its pattern names `.git`, or if the repository is included as a whole.
-    fn drop_unintended_git_files(&self, paths: &mut Vec<Vec<u8>>, rules: &Rules, ignored: &ProjectDone) {
-        let mut explicit = Rules::default();
-        for file in &ignored.ignore_files {
-            let lines: Vec<_> = file.text.lines().filter(|line| line.contains(".git")).collect();
-            explicit.add(as_path(&file.folder), &lines.join("\n"));
-        }
-
-        paths.retain(|path| {
-            let path = as_path(path);
-            let Some(repository) = path.ancestors().skip(1).find(|parent| parent.ends_with(".git")) else {
-                return true;
-            };
-            // `!*/` can include the directory without its files, so also check a file that every repository has.
-            let is_whole =
-                self.is_included(rules, repository, true) && self.is_included(rules, &repository.join("HEAD"), false);
-            is_whole || explicit.ignore(path, self.top.join(path).is_dir()) == Some(false)
-        });
-    }
-
-    /// Returns `true` if a path belongs to the project even though git has not listed it.
-    fn is_included(&self, rules: &Rules, path: &Path, is_directory: bool) -> bool {
-        rules.ignore(path, is_directory).map_or(!self.has_git, |ignored| !ignored)
-    }
-
-    /// Adds the patterns in a directory's `.remudaignore` to `rules`, and its text to `ignored`, which is sent to the
-    /// worker. Does nothing if the file is absent or was already read. An invalid file is an error, because it may be
-    /// meant to exclude secrets.
-    fn read_ignore_rules(&self, directory: &Path, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<(), Failure> {
-        let name = directory.join(IGNORE_FILE);
-        let bytes = directory.as_os_str().as_bytes();
-        let file = self.top.join(&name);
-        if !file.is_file() || ignored.ignore_files.iter().any(|known| known.folder == bytes) {
-            return Ok(());
-        }
-        let text = files::read(&file).map_err(|error| Failure::usage(format!("{}: {error}", shown(&name))))?;
-        if text.contains('\0') {
-            return Err(Failure::usage(format!("{}: must be UTF-8, but appears to be UTF-16 or binary", shown(&name))));
-        }
-
-        // Carriage returns can be the only line ends. As part of a pattern, they would silently exclude nothing.
-        let text = if text.trim_end().contains('\n') { text } else { text.replace('\r', "\n") };
-        if let Some((line, why)) = rules.add(directory, &text).first() {
-            return Err(Failure::usage(format!("{}:{line}: {why}", shown(&name))));
-        }
-        ignored.ignore_files.push(IgnoreFile { folder: bytes.to_vec(), text });
-        Ok(())
-    }
-
-    /// Searches the project's directory tree for files and empty directories to upload. In a project without git,
-    /// returns all that are not ignored. Otherwise git lists the files, and this returns only those that a `!` pattern
-    /// in `.remudaignore` includes.
-    fn walk(&self, rules: &mut Rules, ignored: &mut ProjectDone) -> Result<Vec<Vec<u8>>, Failure> {
-        let mut found = Vec::new();
-        let mut pending = vec![PathBuf::new()];
-
-        while let Some(directory) = pending.pop() {
-            let is_wanted = directory.as_os_str().is_empty() || self.is_included(rules, &directory, true);
-            let entries =
-                match fs::read_dir(self.top.join(&directory)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
-                    Ok(entries) => entries,
-                    Err(error) if !is_wanted || error.kind() == io::ErrorKind::NotFound => continue,
-                    Err(error) => return Err(Failure::other(format!("{}: {error}", shown(&self.top.join(directory))))),
-                };
-
-            if is_wanted && entries.iter().any(|entry| entry.file_name() == IGNORE_FILE) {
-                self.read_ignore_rules(&directory, rules, ignored)?;
-            }
-            if is_wanted && entries.is_empty() && !directory.as_os_str().is_empty() {
-                found.push(directory.as_os_str().as_bytes().to_vec());
-            }
-
-            for entry in &entries {
-                let path = directory.join(entry.file_name());
-                let overlaps =
-                    |selected: &OsString| path.starts_with(selected) || Path::new(selected).starts_with(&path);
-                if self.entries.as_ref().is_some_and(|selected| !selected.iter().any(overlaps)) {
-                    continue;
-                }
-
-                let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-                if is_dir && (rules.bring_any() || self.is_included(rules, &path, true)) {
-                    pending.push(path);
-                } else if !is_dir && self.is_included(rules, &path, false) {
-                    found.push(path.into_os_string().into_vec());
-                }
-            }
-
-            if found.len() > FILES_MAX {
-                return Err(self.too_many_files_error());
-            }
-        }
-        Ok(found)
+        Ok((source, stores))
     }
 }
 
@@ -366,15 +241,10 @@ pub(crate) fn resolve_fetch_path(directory: &str, fetch_path: &Path) -> Result<P
     Ok(path)
 }
 
-/// Lists the files that would be sent from the directory `top` now. The list is empty if it cannot be read.
-pub(crate) fn list_project(top: &Path) -> Vec<Vec<u8>> {
-    let listed = Project::find(top).and_then(|project| project.list_paths());
-    listed.map(|(files, ..)| files.paths).unwrap_or_default()
-}
-
-/// Returns `true` if the cache of hashes shows that a project has been sent from the directory `top`.
-pub(crate) fn was_sent(top: &Path) -> bool {
-    index_file(top).is_some_and(|index| index.exists())
+/// Lists the files that would be sent from the directory `top` now.
+pub(crate) fn list_project(top: &Path) -> io::Result<Vec<Vec<u8>>> {
+    let listed = Project::find(top).and_then(|project| Ok(Selection::of(&project)?.files.paths));
+    listed.map_err(|failure| io::Error::other(failure.message()))
 }
 
 /// Returns a hash that uniquely identifies a directory of this user on this machine.
@@ -390,10 +260,6 @@ fn directory_id(top: &Path) -> blake3::Hash {
 /// Returns `true` if one of the sorted `paths` starts with `prefix`.
 fn has_path_with_prefix(paths: &[Vec<u8>], prefix: &[u8]) -> bool {
     paths.get(paths.partition_point(|path| &path[..] < prefix)).is_some_and(|path| path.starts_with(prefix))
-}
-
-fn as_path(bytes: &[u8]) -> &Path {
-    Path::new(OsStr::from_bytes(bytes))
 }
 
 /// Returns the directory that caches file hashes between runs, or `None` if it cannot be created.

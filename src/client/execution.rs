@@ -98,6 +98,7 @@ pub struct Execution {
     directory: String,
     no_cache: bool,
     timeout: Option<Duration>,
+    results: Vec<Vec<u8>>,
 }
 
 impl Client {
@@ -120,6 +121,7 @@ impl Client {
             directory: String::new(),
             no_cache: false,
             timeout: None,
+            results: Vec::new(),
         })
     }
 
@@ -177,6 +179,13 @@ impl Execution {
     #[must_use]
     pub fn without_cache(self, no_cache: bool) -> Self {
         Self { no_cache, ..self }
+    }
+
+    /// Makes the agent store the files that match `results` when the lease ends, so that they outlive a lost connection.
+    /// Once you have fetched them, call [`Execution::remove_output`] for the id `remuda-results` to prevent that.
+    #[must_use]
+    pub fn keeping_results(self, results: Vec<Vec<u8>>) -> Self {
+        Self { results, ..self }
     }
 
     /// Makes the agent stop the command once it has run for `timeout`. The command's exit status is then 124, and has
@@ -298,6 +307,7 @@ impl Execution {
             piped_input: self.pipes_input,
             folder: self.directory.clone(),
             no_cache: self.no_cache,
+            results: self.results.clone(),
             timeout: self.timeout.and_then(|timeout| timeout.try_into().ok()),
             ..Default::default()
         }

@@ -152,7 +152,9 @@ impl Client {
         error: &Error,
         failed: &mut Vec<v1::Lease>,
     ) -> Option<(LeaseKey, v1::Lease)> {
-        let depends_on_host = error.is(reasons::IMAGE_PULL_FAILED.name) || error.is(reasons::IMAGE_TOO_LARGE.name);
+        let host_faults =
+            [reasons::IMAGE_PULL_FAILED.name, reasons::IMAGE_TOO_LARGE.name, reasons::OUTPUT_NOT_KEPT.name];
+        let depends_on_host = host_faults.into_iter().any(|reason| error.is(reason));
         if !depends_on_host || failed.len() >= limits::MAX_WORKER_REPLACEMENTS {
             return None;
         }

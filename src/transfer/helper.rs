@@ -11,6 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 use remuda_daemon::log;
+use remuda_wire::agent::v1::ProjectOrigin;
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::retry_on_intr;
 use serde::{Deserialize, Serialize};
@@ -18,12 +19,16 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::{Report, Sender, Target, limits, pattern, project, receive};
 
-/// The environment variable that limits the compressed size, in bytes, of the result files that are kept for a detached
-/// (background) job.
+/// The environment variable that limits the compressed size, in bytes, of the result files that a host keeps.
 pub const RESULTS_LIMIT_VARIABLE: &str = "REMUDA_RESULTS_BYTES";
 /// The environment variable that says when the job started, in nanoseconds since the Unix epoch. Older result files are
 /// left over from other jobs.
 pub const JOB_START_VARIABLE: &str = "REMUDA_JOB_START_NANOS";
+/// The environment variable with the name of the job's cache.
+pub const CACHE_VARIABLE: &str = "REMUDA_CACHE_NAME";
+/// The environment variable with the two fields of a `ProjectOrigin`, separated by a space. It is empty unless the
+/// working directory comes from an earlier job, and no command has run in it.
+pub const ORIGIN_VARIABLE: &str = "REMUDA_PROJECT_ORIGIN";
 
 /// The kind and direction of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,12 +101,20 @@ fn receive_files(paths: &[OsString], into_folder: bool, report: &mut Report) -> 
     receive(&Target { path, into_folder, confined: true }, input, report)
 }
 
-/// Returns the working directory, file index path and lease epoch that a project sync uses for the current job.
+/// Returns the location of the current job's project, and what the agent knows about it.
 fn project_location() -> project::ProjectLocation {
-    let lease = std::env::var("REMUDA_EPOCH").ok().and_then(|epoch| epoch.parse().ok()).unwrap_or_default();
-    let cache = expand_home(OsStr::new("~/.cache"));
-    let shared_sources = cache.join("remuda.sources");
-    project::ProjectLocation { folder: ".".into(), list: cache.join("remuda/project"), shared_sources, lease }
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    let origin = variable(ORIGIN_VARIABLE).split_once(' ').map(|(lease, is_shared)| ProjectOrigin {
+        lease: lease.parse().unwrap_or_default(),
+        has_shared_caches: is_shared != "false",
+    });
+    project::ProjectLocation {
+        folder: ".".into(),
+        list: expand_home(OsStr::new("~/.cache/remuda/project")),
+        lease: variable("REMUDA_EPOCH").parse().unwrap_or_default(),
+        cache: variable(CACHE_VARIABLE),
+        origin,
+    }
 }
 
 /// Returns standard output as a file, bypassing line buffering.

@@ -8,14 +8,16 @@
 //!   send: walk ─parts─> receive: into a staging directory next to the target ─complete─> place: rename file by file
 //! ```
 //!
+//! [`project`] selects and merges files differently, but shares the layer that moves them: `parts` frames the messages,
+//! `content` reads the files, `stage` holds them until they are complete, and `dates` gives them their times.
+//!
 //! This crate only reads and writes byte streams, and knows nothing about connections, leases or command-line syntax.
 //!
 //! # Invariants
 //!
 //! * The target is not touched until everything has arrived. The exceptions are targets that a file cannot replace,
 //!   such as pipes and devices, which are written as the data arrives.
-//! * Memory use does not depend on file sizes. It covers one part, the open directories, and the paths of hard-linked
-//!   files.
+//! * Memory use does not depend on file sizes. It covers one part, the open directories, and the paths of the files.
 //! * A file that cannot be copied is reported, and does not prevent other files from being copied.
 
 use std::collections::BTreeSet;
@@ -28,6 +30,7 @@ use std::path::{Path, PathBuf};
 use remuda_daemon::escape;
 
 mod content;
+mod dates;
 mod helper;
 mod os;
 mod parts;
@@ -41,7 +44,10 @@ mod stage;
 mod tests;
 
 pub use content::copy_content;
-pub use helper::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE, Task, decode_argument, encode_argument, run};
+pub use helper::{
+    CACHE_VARIABLE, JOB_START_VARIABLE, ORIGIN_VARIABLE, RESULTS_LIMIT_VARIABLE, Task, decode_argument,
+    encode_argument, run,
+};
 pub use os::enlarge_pipe;
 pub use receive::{Target, receive, receive_into};
 pub use send::{Sender, name_of};
@@ -151,7 +157,7 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
 }
 
 /// Converts a path from its protocol form, which is raw bytes.
-fn as_path(bytes: &[u8]) -> &Path {
+pub fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 

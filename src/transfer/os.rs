@@ -1,12 +1,10 @@
 //! Wraps the system calls and types that differ between Linux and other Unix systems, such as macOS.
 
-use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, FileType, Mode, RawMode, Timespec, Timestamps};
+use rustix::fs::{FileType, Mode, RawMode};
 
 /// Tries to enlarge a pipe's buffer. If that is not permitted, the copy is only slower.
 #[cfg(target_os = "linux")]
@@ -21,7 +19,7 @@ pub fn enlarge_pipe(_pipe: impl AsFd, _bytes: usize) {}
 /// Creates a named pipe.
 #[cfg(target_os = "linux")]
 pub(crate) fn create_fifo(path: &Path, mode: Mode) -> io::Result<()> {
-    Ok(rustix::fs::mkfifoat(CWD, path, mode)?)
+    Ok(rustix::fs::mkfifoat(rustix::fs::CWD, path, mode)?)
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -33,21 +31,6 @@ pub(crate) fn create_fifo_with_command(path: &Path, mode: Mode) -> io::Result<()
     let mode = format!("{:o}", mode.bits());
     let output = std::process::Command::new("mkfifo").args(["-m", &mode, "--"]).arg(path).output()?;
     if output.status.success() { Ok(()) } else { Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim())) }
-}
-
-/// Tries to set a file's times, in seconds and nanoseconds, and its permissions except setuid and setgid. `mode` must be
-/// `None` for a symlink. This is faster if the file is also passed as `open`.
-pub(crate) fn set_metadata(path: &Path, open: Option<&File>, time: Option<(i64, i64)>, mode: Option<u32>) {
-    if let Some(time) = time.map(|(tv_sec, tv_nsec)| Timespec { tv_sec, tv_nsec }) {
-        let times = Timestamps { last_access: time, last_modification: time };
-        let _ = match open {
-            Some(open) => rustix::fs::futimens(open, &times),
-            None => rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW),
-        };
-    }
-    if let Some(mode) = mode.map(|mode| Permissions::from_mode(mode & 0o1777)) {
-        let _ = open.map_or_else(|| fs::set_permissions(path, mode.clone()), |open| open.set_permissions(mode.clone()));
-    }
 }
 
 /// Returns the file type in a mode. Modes have 32 bits in the protocol, but only 16 on macOS.

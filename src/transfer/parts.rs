@@ -1,6 +1,6 @@
-//! Encodes and decodes the copy stream as length-delimited protobuf messages, called parts.
+//! Encodes and decodes length-delimited protobuf messages, called parts, of which copies and project syncs consist.
 
-use std::io::{self, BufRead, ErrorKind};
+use std::io::{self, BufRead, ErrorKind, Write};
 
 use prost::Message;
 use remuda_wire::agent::v1::CopyPart;
@@ -8,10 +8,9 @@ use remuda_wire::agent::v1::copy_part::Part;
 
 use super::limits;
 
-/// Appends one length-delimited message of the copy stream to a buffer.
-pub(super) fn encode_part(part: Part, to: &mut Vec<u8>) {
-    // Encoding only fails if the buffer is full, and a vector grows as needed.
-    let _ = CopyPart { part: Some(part) }.encode_length_delimited(to);
+/// Writes one length-delimited message.
+pub(super) fn write_message(to: &mut impl Write, message: &impl Message) -> io::Result<()> {
+    to.write_all(&message.encode_length_delimited_to_vec())
 }
 
 /// Decodes the length-delimited protobuf messages of a copy stream.

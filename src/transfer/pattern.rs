@@ -39,10 +39,15 @@ pub(super) fn matches_path_or_parent(pattern: &Path, path: &Path) -> bool {
     // The possible numbers of path components that the pattern has matched so far.
     let mut taken = BTreeSet::from([0]);
     for part in pattern {
-        let fits = |name: &&OsStr| part == *name || (has_wildcards(part) && matches(part.as_bytes(), name.as_bytes()));
+        let fits = name_matcher(part);
         taken = match taken.first() {
-            Some(least) if part == GLOBSTAR => (*least..=names.len()).collect(),
-            _ => taken.into_iter().filter(|at| names.get(*at).is_some_and(fits)).map(|at| at + 1).collect(),
+            Some(_) if part == GLOBSTAR => {
+                let visible = |at: usize| names[at..].iter().take_while(|name| fits(name)).count();
+                taken.into_iter().flat_map(|at| at..=at + visible(at)).collect()
+            }
+            _ => {
+                taken.into_iter().filter(|at| names.get(*at).is_some_and(|name| fits(name))).map(|at| at + 1).collect()
+            }
         };
     }
     !taken.is_empty()
@@ -69,69 +74,19 @@ fn matching_entries(directory: &Path, pattern: &OsStr) -> Vec<PathBuf> {
     let listed = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
     let mut names: Vec<OsString> =
         fs::read_dir(listed).into_iter().flatten().flatten().map(|e| e.file_name()).collect();
-    let hidden = pattern.as_bytes().first() == Some(&b'.');
-    let fits = |name: &[u8]| (hidden || name[0] != b'.') && matches(pattern.as_bytes(), name);
-    // Also accept a literal match, since names such as `[id]` look like patterns.
-    names.retain(|name| name == pattern || fits(name.as_bytes()));
+    let fits = name_matcher(pattern);
+    names.retain(|name| fits(name));
     names.sort();
     names.into_iter().map(|name| directory.join(name)).collect()
 }
 
-/// Returns `true` if a file name matches a pattern. `?` and `[..]` match one character, or one byte where the name is
-/// not UTF-8.
-fn matches(pattern: &[u8], name: &[u8]) -> bool {
-    let (pattern, name) = (characters(pattern), characters(name));
-    let (mut pattern, mut name) = (&pattern[..], &name[..]);
-    // Only the most recent `*` ever needs backtracking.
-    let mut backtrack = None;
-
-    while let [character, rest @ ..] = name {
-        if let ['*', after_star @ ..] = pattern {
-            pattern = after_star;
-            backtrack = Some((pattern, name));
-        } else if let Some(remaining) = match_element(pattern, *character) {
-            (pattern, name) = (remaining, rest);
-        } else if let Some((after_star, [_, untried @ ..])) = backtrack {
-            // The star takes one more character.
-            (pattern, name) = (after_star, untried);
-            backtrack = Some((pattern, name));
-        } else {
-            return false;
-        }
-    }
-
-    pattern.iter().all(|element| *element == '*')
-}
-
-/// Matches the first element of a pattern against a character. Returns the rest of the pattern if it matches.
-fn match_element(pattern: &[char], character: char) -> Option<&[char]> {
-    let (is_match, rest) = match pattern.split_first()? {
-        ('?', rest) => (true, rest),
-        ('[', rest) => match_character_class(rest, character).unwrap_or((character == '[', rest)),
-        (literal, rest) => (*literal == character, rest),
-    };
-    is_match.then_some(rest)
-}
-
-/// Parses the character class that follows a `[`. Returns whether it matches `character` and the rest of the pattern,
-/// or `None` if it is not closed.
-fn match_character_class(pattern: &[char], character: char) -> Option<(bool, &[char])> {
-    let is_negated = matches!(pattern.first(), Some('!' | '^'));
-    let pattern = &pattern[usize::from(is_negated)..];
-    let end = 1 + pattern.iter().skip(1).position(|member| *member == ']')?;
-
-    let mut members = &pattern[..end];
-    let mut is_match = false;
-    while let [low, '-', high, rest @ ..] | [low @ high, rest @ ..] = members {
-        is_match |= (*low..=*high).contains(&character);
-        members = rest;
-    }
-    Some((is_match != is_negated, &pattern[end + 1..]))
-}
-
-/// Decodes a name. Each byte that is not valid UTF-8 counts as the Latin-1 character with its value.
-fn characters(name: &[u8]) -> Vec<char> {
-    name.utf8_chunks().flat_map(|it| it.valid().chars().chain(it.invalid().iter().copied().map(char::from))).collect()
+/// Returns a function that matches file names against one component of a pattern. As in a shell, wildcards do not match
+/// a leading dot. The pattern also matches its own text, since names such as `[id]` look like patterns.
+fn name_matcher(pattern: &OsStr) -> impl Fn(&OsStr) -> bool {
+    let text = has_wildcards(pattern).then(|| pattern.to_string_lossy().replace("[^", "[!").replace(GLOBSTAR, "*"));
+    let parsed = text.and_then(|text| glob::Pattern::new(&text).ok());
+    let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+    move |name| name == pattern || parsed.as_ref().is_some_and(|it| it.matches_with(&name.to_string_lossy(), options))
 }
 
 #[cfg(test)]
@@ -140,8 +95,10 @@ mod tests {
 
     #[test]
     fn matches_like_a_shell() {
+        let matches = |pattern: &[u8], name: &[u8]| name_matcher(OsStr::from_bytes(pattern))(OsStr::from_bytes(name));
         for (pattern, yes, no) in [
-            ("*.log", ["a.log", ".log"], ["a.log.gz", "log"]),
+            ("*.log", ["a.log", "a..log"], ["a.log.gz", ".log"]),
+            ("[^a]**", ["b", "ba"], ["a", "ab"]),
             ("*a*b*", ["ab", "xxaxbx"], ["ba", ""]),
             ("?", ["a", "ä"], ["", "ab"]),
             ("[a-c]x", ["ax", "cx"], ["dx", "x"]),
@@ -184,6 +141,7 @@ mod tests {
             ("out", "out/a/b", "outer"),
             ("*.xml", "a.xml", "d/a.xml"),
             ("**/*.xml", "a.xml", "a/b/c.txt"),
+            ("**/*", "a/.b", ".a/b"),
             ("a/**/r/*", "a/1/2/r/x", "b/r/x"),
             ("[id]/x", "[id]/x", "[id]"),
         ] {

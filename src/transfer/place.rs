@@ -18,13 +18,14 @@ use std::ffi::OsString;
 use std::fs::{self, File, Metadata, ReadDir};
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::files::behind_links;
 use remuda_daemon::io_errors::if_present;
 use rustix::fs::Mode;
 
+use super::dates::Dates;
 use super::stage::grant_owner_access;
 use super::{Report, Target, copy_content, error_message, os, shown, with_path};
 
@@ -49,6 +50,8 @@ pub(super) struct StagedEntry {
     /// The entry's original file name. It is empty for a directory of which only the contents should be copied, as for
     /// `dir/.`.
     pub(super) name: OsString,
+    /// The staging paths of the entry's regular files, each after its modification time on the sender's machine.
+    pub(super) files: Vec<((i64, i32), PathBuf)>,
 }
 
 impl CopyDestination {
@@ -107,7 +110,9 @@ impl<'a> StagedFileMover<'a> {
         }
 
         let mut placed = HashSet::new();
-        for StagedEntry { path, name } in staged {
+        let mut dates = Dates::default();
+        let mut steps = Vec::new();
+        for StagedEntry { path, name, files } in staged {
             let found = match fs::symlink_metadata(&path) {
                 Ok(found) => found,
                 // The file was incomplete, so it was removed and has already been reported.
@@ -131,18 +136,32 @@ impl<'a> StagedFileMover<'a> {
                 }
                 _ => destination.path().to_owned(),
             };
-            self.bounds = fs::canonicalize(destination.path()).ok();
+            let may_replace = to.exists();
+            for (time, file) in files {
+                if may_replace {
+                    let replaced: PathBuf = to.iter().chain(file.iter().skip(path.iter().count())).collect();
+                    if let (Ok(old), Ok(new)) = (replaced.metadata(), file.metadata()) {
+                        dates.replace(&old, new.len(), || old.is_file() && hash(&replaced) != hash(&file));
+                    }
+                }
+                dates.add(time, file);
+            }
 
             if name.is_empty() && found.is_dir() && to.is_dir() {
                 // Merge only the contents, and keep the destination directory's own metadata.
                 match fs::read_dir(&path) {
-                    Ok(entries) => self.run(PlacementStep::Merge(entries, to, None)),
+                    Ok(entries) => steps.push(PlacementStep::Merge(entries, to, None)),
                     Err(error) => self.report.record_failure(&to, error_message(&error)),
                 }
             } else {
-                self.run(PlacementStep::Put(path, to));
+                steps.push(PlacementStep::Put(path, to));
             }
         }
+
+        // If the file system cannot set times, the files keep those of their arrival.
+        let _ = dates.apply();
+        self.bounds = fs::canonicalize(destination.path()).ok();
+        steps.into_iter().for_each(|step| self.run(step));
         Ok(())
     }
 
@@ -163,7 +182,7 @@ impl<'a> StagedFileMover<'a> {
                     Some(Err(error)) => self.report.record_failure(&to, error_message(&error)),
                     None => {
                         if let Some(like) = like {
-                            copy_metadata(&to, &like);
+                            copy_mode(&to, &like);
                         }
                     }
                 },
@@ -197,6 +216,10 @@ impl<'a> StagedFileMover<'a> {
             (false, false) => Err(io::Error::other("cannot replace a special file")),
         }
     }
+}
+
+fn hash(file: &Path) -> Option<blake3::Hash> {
+    Some(blake3::Hasher::new().update_reader(File::open(file).ok()?).ok()?.finalize())
 }
 
 /// Resolves all symlinks and `..` components in an absolute path whose last component need not exist.
@@ -247,7 +270,7 @@ fn move_replacing(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result
             } else {
                 os::create_fifo(to, Mode::RWXU).map_err(|_| error)?;
             }
-            copy_metadata(to, new_metadata);
+            copy_mode(to, new_metadata);
             Ok(None)
         }
         Err(_) => overwrite_file(from, to, new_metadata).map(|()| None),
@@ -255,19 +278,23 @@ fn move_replacing(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result
 }
 
 /// Copies a file's contents into the existing file at `to`, or into a new one.
-pub(super) fn overwrite_file(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result<()> {
+fn overwrite_file(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result<()> {
     let is_new = fs::symlink_metadata(to).is_err();
-    let written = copy_content(&File::open(from)?, &File::create(to)?, new_metadata.len());
+    let (source, target) = (File::open(from)?, File::create(to)?);
+    let written = copy_content(&source, &target, new_metadata.len());
     if written.is_err() && is_new {
         let _ = fs::remove_file(to);
     }
     written?;
-    copy_metadata(to, new_metadata);
+    // Only the file's owner may set its time.
+    let _ = target.set_modified(new_metadata.modified()?);
+    copy_mode(to, new_metadata);
     Ok(())
 }
 
-/// Sets a file's timestamps and permissions from `source_metadata`, ignoring errors.
-fn copy_metadata(path: &Path, source_metadata: &Metadata) {
-    let mode = (!source_metadata.is_symlink()).then(|| source_metadata.mode());
-    os::set_metadata(path, None, Some((source_metadata.mtime(), source_metadata.mtime_nsec())), mode);
+/// Tries to give a file the permissions in `source_metadata`. Does nothing for a symlink.
+fn copy_mode(path: &Path, source_metadata: &Metadata) {
+    if !source_metadata.is_symlink() {
+        let _ = fs::set_permissions(path, source_metadata.permissions());
+    }
 }

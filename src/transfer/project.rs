@@ -5,15 +5,16 @@
 //! `proto/remuda/agent/v1/project.proto`. The client decides which files belong to the project.
 //!
 //! ```text
-//!   client: send ──files that differ──> worker: receive ──> sweep: remove other files that git does not ignore
-//!   client: fetch <─────results──────── worker: send_results
+//!   client: snapshot, send ──files that differ──> worker: receive ──> sweep: remove what must not be reused
+//!   client: fetch <───────────results──────────── worker: send_results
 //! ```
 //!
 //! # Invariants
 //!
-//! * After a sync, every project file has the client's contents, whatever an earlier job did to it.
-//! * A received file gets the worker's current time, so `make` rebuilds what changed regardless of clock skew. Other
-//!   files keep their times, unless they were touched since the last sync or their order would differ (`order.rs`).
+//! * After a sync, every project file has the contents that it had in the snapshot, whatever an earlier job did to it.
+//! * An earlier job's files stay only if the client can vouch for them (`reuse.rs`).
+//! * The oldest file whose contents or local time have changed gets the worker's present time, and so do all newer ones.
+//!   The worker therefore has the client's order of times, and no product hides a change.
 //! * Only the first sync of a lease sweeps. Later ones keep whatever the lease's commands have created.
 //! * Neither side follows a symlink in the path of a project file, and the worker gets no file that is not on the
 //!   client's list.
@@ -21,37 +22,39 @@
 use std::io;
 use std::path::PathBuf;
 
+use remuda_wire::agent::v1::ProjectOrigin;
+
 mod baseline;
 mod fetch;
 mod files;
 mod groups;
 mod index;
 mod merge;
-mod order;
 mod receive;
 mod repository;
-mod result_times;
 mod results;
+mod reuse;
 mod root;
 mod rules;
 mod send;
-mod shared_sources;
+mod snapshot;
 mod stream;
 mod sweep;
 #[cfg(test)]
 mod tests;
 
-pub use fetch::{Wanted, fetch, fetch_into};
+pub use fetch::fetch;
 pub use files::is_in_git_directory;
-pub use merge::{Destination, DestinationKind};
+pub use merge::{Checkout, Destination, Fetched};
 pub(super) use receive::receive;
 pub use results::is_empty_results_stream;
 pub(super) use results::send_results;
 pub use root::reject_if_too_broad;
-pub use rules::Rules;
-pub use send::{Progress, Sent, Source, list_modified, send};
+pub use rules::{GitRules, Rules};
+pub use send::{Progress, Sent, list_modified, send};
+pub use snapshot::{Snapshot, Source};
 
-/// The maximum number of files in a project. Both sides keep the list in memory, at about 200 bytes per file.
+/// The maximum number of files in a project. Both sides keep the list in memory, at up to 500 bytes per file.
 pub const FILES_MAX: usize = 1_000_000;
 
 /// The maximum length of a path, which matches the kernel's limit.
@@ -76,10 +79,12 @@ pub(super) struct ProjectLocation {
     pub(super) folder: PathBuf,
     /// The path of the file that lists the project files last sent to this worker, with their hashes.
     pub(super) list: PathBuf,
-    /// The path of the record that all checkouts with the same cache share. See `shared_sources.rs`.
-    pub(super) shared_sources: PathBuf,
     /// The epoch (fencing token) of the job's lease.
     pub(super) lease: u64,
+    /// The name of the job's cache.
+    pub(super) cache: String,
+    /// The earlier job that has left the working directory, unless this lease has used it since.
+    pub(super) origin: Option<ProjectOrigin>,
 }
 
 /// Builds the error for a protocol violation by the other side.

@@ -9,10 +9,10 @@
 //!   contains. Each name is a single component, and paths only pass through directories that this copy created.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, BufRead, ErrorKind, Read as _, Write};
 use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use remuda_daemon::atomic_file::folder_of;
@@ -152,7 +152,7 @@ impl IncomingCopy<'_> {
             // A top-level entry may have an empty name, meaning that only its contents are copied.
             None if name.is_empty() || is_plain_name(&name) => {
                 self.current_path.push(self.staged.len().to_string());
-                self.staged.push(StagedEntry { path: self.current_path.clone(), name });
+                self.staged.push(StagedEntry { path: self.current_path.clone(), name, files: Vec::new() });
             }
             None => return Err(invalid_stream_error("a file name is not allowed")),
         }
@@ -222,12 +222,13 @@ impl IncomingCopy<'_> {
         } else if is_created {
             if let Some(content) = &content {
                 content.set_len(end.size).map_err(|error| self.entry_error(&error))?;
+                if let Some((staged, time)) = self.staged.last_mut().zip(file.modified) {
+                    staged.files.push(((time.seconds, time.nanos), self.current_path.clone()));
+                }
             }
-            // A hard link shares the metadata of the file that was received first.
-            if file.kind() != FileKind::Same {
-                let modified = file.modified.map(|time| (time.seconds, time.nanos.into()));
-                let mode = (file.kind() != FileKind::Link).then_some(file.mode);
-                crate::os::set_metadata(&self.current_path, content.as_ref(), modified, mode);
+            // A hard link shares the mode of the file that was received first. Some file systems have no modes.
+            if !matches!(file.kind(), FileKind::Same | FileKind::Link) {
+                let _ = fs::set_permissions(&self.current_path, Permissions::from_mode(file.mode & 0o1777));
             }
         }
         self.current_path.pop();

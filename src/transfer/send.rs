@@ -6,13 +6,13 @@
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata, ReadDir};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufWriter, ErrorKind, Read, Write};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use remuda_wire::agent::v1::copy_part::Part;
-use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, CopyDone, FileKind};
+use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, CopyDone, CopyPart, FileKind};
 use rustix::fs::OFlags;
 
 use super::{Report, content, error_message, limits, parts, stage};
@@ -30,9 +30,8 @@ pub fn name_of(path: &Path) -> OsString {
 
 /// Writes files and directories to a copy stream.
 #[derive(Debug)]
-pub struct Sender<'a, W> {
-    to: W,
-    buffer: Vec<u8>,
+pub struct Sender<'a, W: Write> {
+    to: BufWriter<W>,
     report: &'a mut Report,
     /// The hard-linked files sent so far, mapping device and inode to the path in the copy.
     sent: HashMap<(u64, u64), PathBuf>,
@@ -41,7 +40,7 @@ pub struct Sender<'a, W> {
 impl<'a, W: Write> Sender<'a, W> {
     /// Creates a sender that writes to the stream `to`.
     pub fn new(to: W, report: &'a mut Report) -> Self {
-        Self { to, buffer: Vec::with_capacity(limits::WRITE_BUFFER_BYTES), report, sent: HashMap::new() }
+        Self { to: BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to), report, sent: HashMap::new() }
     }
 
     /// Sends a file or directory, following `path` if it is a symlink. Unreadable files are reported and skipped.
@@ -91,7 +90,7 @@ impl<'a, W: Write> Sender<'a, W> {
                     data.truncate(length);
                     self.add(Part::Data(CopiedData { offset, data }))?;
                     // Flush, so that the receiver sees the data immediately.
-                    self.flush()?;
+                    self.to.flush()?;
                     offset += length as u64;
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -110,23 +109,11 @@ impl<'a, W: Write> Sender<'a, W> {
     /// Fails if writing to the stream fails.
     pub fn finish(mut self) -> io::Result<()> {
         self.add(Part::Done(CopyDone {}))?;
-        self.flush()?;
         self.to.flush()
     }
 
-    fn flush(&mut self) -> io::Result<()> {
-        self.to.write_all(&self.buffer)?;
-        self.buffer.clear();
-        Ok(())
-    }
-
     fn add(&mut self, part: Part) -> io::Result<()> {
-        parts::encode_part(part, &mut self.buffer);
-        if self.buffer.len() + limits::MAX_DATA_CHUNK_BYTES > limits::WRITE_BUFFER_BYTES {
-            self.flush()
-        } else {
-            Ok(())
-        }
+        parts::write_message(&mut self.to, &CopyPart { part: Some(part) })
     }
 
     fn send_directory(&mut self, root: &Path, name: OsString, found: &Metadata) -> io::Result<()> {

@@ -42,8 +42,8 @@ fn copied(sources: &[&Path], to: &Path, confined: bool) -> Result<Vec<String>, S
     Ok(lines)
 }
 
-/// Returns the mode, modification time and contents of everything in a directory.
-fn listed(directory: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
+/// Returns the mode and contents of everything in a directory, and the rank of each regular file's modification time.
+fn listed(directory: &Path) -> BTreeMap<PathBuf, (u32, u32, String)> {
     let mut found = BTreeMap::new();
     let mut pending = vec![directory.to_owned()];
     while let Some(inner) = pending.pop() {
@@ -61,10 +61,11 @@ fn listed(directory: &Path) -> BTreeMap<PathBuf, (u32, i64, i64, String)> {
             };
             let name = path.strip_prefix(directory).unwrap().to_owned();
             let content = String::from_utf8_lossy(&content).into_owned();
-            found.insert(name, (status.mode(), status.mtime(), status.mtime_nsec(), content));
+            found.insert(name, (status.mode(), status.is_file().then(|| status.modified().unwrap()), content));
         }
     }
-    found
+    let rank_of = crate::dates::ranks(found.values().map(|(_, time, _)| *time).collect());
+    found.into_iter().map(|(name, (mode, time, content))| (name, (mode, rank_of(&time), content))).collect()
 }
 
 /// Creates a directory that contains one of every kind of file.
@@ -102,6 +103,23 @@ fn copies_a_directory_exactly() {
     assert!(holes.blocks() < 1000 && one.ino() == other.ino());
     let names: Vec<_> = fs::read_dir(&there).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert!(!names.iter().any(|name| stage::is_staging_name(name)), "{names:?}");
+}
+
+#[test]
+fn copies_are_newer_than_earlier_files_and_older_than_later_ones() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let [source, copy, before, after] = ["source", "copy", "before", "after"].map(|name| temp_dir.path().join(name));
+    let time = |path: &Path| path.metadata().unwrap().modified().unwrap();
+    let mut seconds = Vec::new();
+    for text in ["one", "two"] {
+        fs::write(&source, text).and_then(|()| File::open(&source)?.set_modified(std::time::UNIX_EPOCH)).unwrap();
+        fs::write(&before, text).unwrap();
+        assert_eq!(copied(&[&source], &copy, true), Ok(vec![]));
+        fs::write(&after, text).unwrap();
+        assert!(time(&before) < time(&copy) && time(&copy) < time(&after));
+        seconds.push(copy.metadata().unwrap().mtime());
+    }
+    assert!(seconds[0] < seconds[1], "Python could not tell the two versions apart");
 }
 
 #[test]

@@ -171,10 +171,6 @@ fn measure_cache(cache: &Path, control: &StepControl) -> Result<(), StepError> {
         for (path, entries) in groups {
             let mut piece = CacheEvictionUnit { path, bytes: 0, used: 0 };
             entries.iter().try_for_each(|name| add_tree_disk_usage(&mut piece, part.as_fd(), name, 0, control))?;
-            if piece.path == Path::new(caches::SHARED_SOURCES_FILE) {
-                // This record is evicted last, because the other directories cannot be trusted without it.
-                piece.used = i64::MAX;
-            }
             pieces.push(piece);
         }
     }

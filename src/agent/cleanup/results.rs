@@ -1,8 +1,8 @@
-//! Collects the result files of a detached job (one that runs without a connected client) after its processes have
-//! ended, however they ended.
+//! Collects a job's result files after its processes have ended, however they ended, unless its client has already
+//! fetched them.
 //!
 //! The results are the output of one more command under the lease, which runs as the job's user and sees the job's
-//! files. When a job ends by itself, `worker::execution::detached` starts that command. When the lease ends first, or
+//! files. When a detached job ends by itself, `worker::execution::detached` starts that command. When the lease ends first, or
 //! the agent ends its jobs, [`end_job_and_collect_results`] does, just before the lease is closed to new commands:
 //!
 //! ```text
@@ -31,11 +31,20 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to check whether the command that collects a job's result files has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Returns the record of the lease's detached job if its result files are being collected or still can be, and `None`
+/// Returns the record of the lease's job if its result files are being collected or still can be, and `None`
 /// otherwise.
 pub(crate) fn job_awaiting_results(lease: &LeasePaths) -> Option<DetachedJob> {
-    let job = DetachedJob::read(lease).filter(|job| !job.results.is_empty())?;
+    let job = DetachedJob::read_any(lease).filter(|job| !job.results.is_empty())?;
     (lease.roots().host().archives_job_output() && !supervisor::is_lease_closed(lease)).then_some(job)
+}
+
+/// Returns `true` if any command of a lease is still running, apart from the one that collects its results.
+pub(crate) fn has_running_command(lease: &LeasePaths) -> bool {
+    let mut commands = supervisor::executions::list_executions(lease).into_iter();
+    commands.any(|command| {
+        command.execution_id() != Some(RESULTS_EXECUTION_ID)
+            && matches!(supervisor::execution_state(&command), Ok(ExecutionState::Running { .. }))
+    })
 }
 
 /// Ends the job's processes, so that its result files no longer change. The agent then collects those files with a
@@ -63,7 +72,7 @@ pub(crate) async fn end_job(lease: &LeasePaths, grace: Duration, cancel: &Cancel
     ending.await.unwrap_or_default()
 }
 
-/// Ends a detached job and collects its result files, if the client requested any. Returns what was done to its
+/// Ends a job and collects its result files, if the client requested any. Returns what was done to its
 /// processes.
 ///
 /// Collecting may take half of the time that is left until `deadline` once the processes have ended. The caller must
@@ -81,13 +90,13 @@ pub(crate) async fn end_job_and_collect_results(
         Ok(()) | Err(StepError::Cancelled) => {}
         Err(error) => {
             let worker = lease.roots().worker();
-            tracing::warn!(worker, epoch = lease.epoch(), %error, "cannot collect all results of a detached job");
+            tracing::warn!(worker, epoch = lease.epoch(), %error, "cannot collect all results of a job");
         }
     }
     tally
 }
 
-/// Starts the command that collects a detached job's result files, unless that has been done, and waits for it to exit.
+/// Starts the command that collects a job's result files, unless that has been done, and waits for it to exit.
 async fn run_results_command(lease: &LeasePaths, job: DetachedJob, control: &StepControl) -> Result<(), StepError> {
     control.check()?;
     if !supervisor::has_prepared_execution(lease)? {

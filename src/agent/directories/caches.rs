@@ -26,6 +26,7 @@
 //! * After a reboot, a cache is only used if it is known to have been synced to disk.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -40,6 +41,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::{JOB_OUTCOME_FILE, LeasePaths, WorkerPaths};
 use crate::os::{process, record};
+use crate::supervisor::ExecutionState;
+use crate::supervisor::executions::list_executions;
 use crate::{failpoint, sandbox, supervisor};
 
 /// The directories in HOME that are cached. Most tools use the first one, and others can be configured to.
@@ -64,8 +67,6 @@ const MAX_CHECKOUTS: usize = 16;
 const INDEX_DIRECTORY: &str = ".cache/remuda";
 /// The name of the index in that directory.
 const INDEX_FILE: &str = "project";
-/// The file in HOME in which project syncs record the sources of all checkouts.
-pub(crate) const SHARED_SOURCES_FILE: &str = ".cache/remuda.sources";
 /// The name under which the index's directory is kept inside a stored working directory.
 const STORED_INDEX_DIRECTORY: &str = ".remuda-index";
 /// The file in a cache that holds its [`CacheRecord`].
@@ -78,8 +79,10 @@ const PROJECT_UPLOADED_MARKER: &str = "has-project";
 /// A marker file in the cache of a running job, which means that the project's index was lost during the job.
 const INDEX_LOST_MARKER: &str = "index-lost";
 /// A marker file in the cache of a running job. It means that the working directory came from the cache, and that
-/// nothing but project syncs has run in it since.
+/// nothing but project syncs has run in it since. It contains the value of `transfer::ORIGIN_VARIABLE`.
 const PROJECT_UNUSED_MARKER: &str = "project-unused";
+/// A marker file in the cache of a running job, which is deleted when the job is told to stop.
+const UNINTERRUPTED_MARKER: &str = "uninterrupted";
 /// The directory in the cache store that holds entries awaiting deletion.
 pub(crate) const TRASH_DIRECTORY: &str = "trash";
 
@@ -95,6 +98,9 @@ pub(crate) struct CacheRecord {
     /// The epoch of the lease that last used the cache.
     pub(crate) epoch: u64,
     pub(crate) used: SystemTime,
+    /// The epoch of the lease that left each stored working directory, or 0 if its job did not end by itself.
+    #[serde(default)]
+    finished: BTreeMap<String, u64>,
 }
 
 /// The sizes of a cache's contents after a lease. This is written only once the contents are synced to disk.
@@ -184,7 +190,9 @@ pub(crate) fn move_cache_to_lease(
     }
     failpoint::hit("agent.cache.after_taken");
 
-    let record = CacheRecord { name: name.to_owned(), uid, boot_id, epoch: lease.epoch(), used: SystemTime::now() };
+    let (last_epoch, finished) = read_cache_record(&leased_cache).map(|it| (it.epoch, it.finished)).unwrap_or_default();
+    let record =
+        CacheRecord { name: name.to_owned(), uid, boot_id, epoch: lease.epoch(), used: SystemTime::now(), finished };
     record::write_unsynced(&leased_cache.join(RECORD_FILE), &record)?;
     for path in CACHED_HOME_DIRECTORIES
         .map(Path::new)
@@ -200,7 +208,9 @@ pub(crate) fn move_cache_to_lease(
     }
 
     // A job without a project starts in an empty directory.
-    project.map_or(Ok(()), |project| restore_project(lease, &stored_work_name(project), uid))
+    let Some(work) = project.map(stored_work_name) else { return Ok(()) };
+    let left_by = record.finished.get(&work).copied().unwrap_or(0);
+    restore_project(lease, &work, uid, &format!("{left_by} {}", left_by != last_epoch))
 }
 
 /// Returns the name under which a cache holds the working directory of a project's checkout.
@@ -216,7 +226,7 @@ fn has_project_index(lease: &LeasePaths) -> bool {
 }
 
 /// Moves a stored working directory and its index into a lease, or discards the directory if it has no index.
-fn restore_project(lease: &LeasePaths, name: &str, uid: Option<u32>) -> io::Result<()> {
+fn restore_project(lease: &LeasePaths, name: &str, uid: Option<u32>, origin: &str) -> io::Result<()> {
     let store = cache_store_path(&lease.roots().folder());
     let work = leased_cache_path(lease).join(name);
     if !work.try_exists()? {
@@ -236,8 +246,35 @@ fn restore_project(lease: &LeasePaths, name: &str, uid: Option<u32>) -> io::Resu
         return move_to_trash(&store, &work);
     }
 
-    fs::rename(work, lease.work())?;
-    record::create_private_file(&leased_cache_path(lease).join(PROJECT_UNUSED_MARKER)).map(drop)
+    // The marker comes first, so that a sync never takes the directory for this lease's own.
+    fs::write(leased_cache_path(lease).join(PROJECT_UNUSED_MARKER), origin)?;
+    fs::rename(work, lease.work())
+}
+
+/// Describes the earlier job that has left the lease's working directory, as a project sync expects it.
+pub(crate) fn project_origin(lease: &LeasePaths) -> String {
+    fs::read_to_string(leased_cache_path(lease).join(PROJECT_UNUSED_MARKER)).unwrap_or_default()
+}
+
+/// Records that a job is about to be told to stop, so that the next job does not trust its products.
+pub(crate) fn mark_interrupted(lease: &LeasePaths) {
+    // If the cache is unusable, it is not stored either.
+    let _ = fs::remove_file(leased_cache_path(lease).join(UNINTERRUPTED_MARKER));
+}
+
+/// Returns `true` if none of a lease's commands was stopped, killed or lost.
+fn has_ended_by_itself(lease: &LeasePaths) -> bool {
+    let has_ended = |execution: &LeasePaths| match supervisor::execution_state(execution) {
+        Ok(ExecutionState::None) => true,
+        // A shell reports a child's death by a signal as a status above 128.
+        Ok(ExecutionState::Ended(exit)) => {
+            !(129..=192).contains(&exit.shell_status())
+                && exit.exceeded_timeout.is_none()
+                && exit.out_of_memory.is_none()
+        }
+        _ => false,
+    };
+    leased_cache_path(lease).join(UNINTERRUPTED_MARKER).exists() && list_executions(lease).iter().all(has_ended)
 }
 
 /// Updates a lease's cache for a command that is about to start, and does nothing if there is none. `project` is the
@@ -250,7 +287,8 @@ pub(crate) fn prepare_for_command(lease: &LeasePaths, project: Option<ReceivedPr
         return discard_working_directory(lease);
     }
     ignore_not_found(match marker(PROJECT_UPLOADED_MARKER).exists() {
-        false => fs::write(marker(PROJECT_UPLOADED_MARKER), stored_work_name(project)),
+        false => fs::write(marker(PROJECT_UPLOADED_MARKER), stored_work_name(project))
+            .and_then(|()| fs::write(marker(UNINTERRUPTED_MARKER), "")),
         true if has_project_index(lease) => Ok(()),
         true => fs::write(marker(INDEX_LOST_MARKER), ""),
     })
@@ -282,11 +320,12 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
     let boot_id = process::boot_id()?;
     let record =
         read_cache_record(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
-    let Some(record) = record.filter(|_| supports_caches(roots)) else { return Ok(None) };
+    let Some(mut record) = record.filter(|_| supports_caches(roots)) else { return Ok(None) };
 
     // The project goes first, because it takes its index out of `.cache`.
     let cache = open_directory(rustix::fs::CWD, &leased_cache)?;
-    store_project(lease, &cache)?;
+    store_project(lease, &cache, &mut record.finished)?;
+    record.finished.retain(|name, _| leased_cache.join(name).exists());
     for path in CACHED_HOME_DIRECTORIES.map(Path::new) {
         // A part that is inaccessible or not a directory is deleted with the lease.
         let _ = move_into_cache(&lease.home(), path, &cache, &cached_directory_name(path));
@@ -305,13 +344,15 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
     Ok(Some(record.name))
 }
 
-/// Moves a lease's working directory and its index into the lease's cache, if a project was uploaded.
-fn store_project(lease: &LeasePaths, cache: &OwnedFd) -> io::Result<()> {
+/// Moves a lease's working directory and its index into the lease's cache, if a project was uploaded. Records in
+/// `finished` whether the job has ended by itself.
+fn store_project(lease: &LeasePaths, cache: &OwnedFd, finished: &mut BTreeMap<String, u64>) -> io::Result<()> {
     let store = cache_store_path(&lease.roots().folder());
     let leased_cache = leased_cache_path(lease);
     let Ok(name) = fs::read_to_string(leased_cache.join(PROJECT_UPLOADED_MARKER)) else { return Ok(()) };
     // The marker is empty if an earlier release started the job.
     let name = if name.is_empty() { WORK_DIRECTORY } else { &name };
+    finished.insert(name.to_owned(), if has_ended_by_itself(lease) { lease.epoch() } else { 0 });
 
     if lease.work().exists() {
         move_to_trash(&store, &leased_cache.join(name))?;
@@ -325,7 +366,7 @@ fn store_project(lease: &LeasePaths, cache: &OwnedFd) -> io::Result<()> {
             move_to_trash(&store, &leased_cache.join(name))?;
         }
     }
-    for marker in [PROJECT_UPLOADED_MARKER, INDEX_LOST_MARKER, PROJECT_UNUSED_MARKER] {
+    for marker in [PROJECT_UPLOADED_MARKER, INDEX_LOST_MARKER, PROJECT_UNUSED_MARKER, UNINTERRUPTED_MARKER] {
         ignore_not_found(fs::remove_file(leased_cache.join(marker)))?;
     }
 

@@ -23,12 +23,19 @@ use super::job_process::{JobPipes, ProcessSpec};
 use super::{channel, privileges, shared};
 use crate::os::process::{self, Id};
 use crate::sandbox::{HelperTask, Launcher};
-use crate::transfer::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE};
+use crate::transfer::{CACHE_VARIABLE, JOB_START_VARIABLE, ORIGIN_VARIABLE, RESULTS_LIMIT_VARIABLE};
 
 /// The environment variables passed to the helper process: those that file copies need, and those that name its
 /// lease.
-const HELPER_ENV_VARIABLES: [&str; 5] =
-    ["HOME", "REMUDA_EPOCH", "REMUDA_LEASE_MARK", JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE];
+const HELPER_ENV_VARIABLES: [&str; 7] = [
+    "HOME",
+    "REMUDA_EPOCH",
+    "REMUDA_LEASE_MARK",
+    CACHE_VARIABLE,
+    JOB_START_VARIABLE,
+    ORIGIN_VARIABLE,
+    RESULTS_LIMIT_VARIABLE,
+];
 
 /// A helper process that is waiting to enter a job's sandbox.
 pub(super) struct WaitingHelperProcess {

@@ -30,10 +30,12 @@ use crate::transfer::{self, Task};
 /// The prefix of the IDs of commands that are run by visitors, which are accounts that the cluster lets access a job
 /// without holding its lease.
 pub(crate) const VISITOR_COMMAND_ID_PREFIX: &str = "visit-";
-/// The execution ID of the file copy that collects the result files of a detached job.
+/// The execution ID of the file copy that collects the result files of a job.
 pub(crate) const RESULTS_EXECUTION_ID: &str = "remuda-results";
 /// The file in a lease's directory that marks the job as detached, meaning that the agent has taken over the lease.
 pub(crate) const DETACHED_JOB_FILE: &str = "detached.json";
+/// The file in a lease's directory that names the results of a job with a client, until that client has fetched them.
+pub(crate) const UNFETCHED_RESULTS_FILE: &str = "results.json";
 
 mod limits {
     /// The maximum number of commands with IDs to list and archive per job. The most recent ones are kept.
@@ -45,7 +47,7 @@ mod limits {
 }
 
 /// The contents of `detached.json`, with everything that the agent needs to renew a detached job's lease and collect
-/// its results without a client.
+/// its results without a client. [`UNFETCHED_RESULTS_FILE`] has the same form.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DetachedJob {
     pub(crate) job: String,
@@ -58,6 +60,11 @@ impl DetachedJob {
     /// Reads the lease's record. Returns `None` if the job is not detached or the record cannot be read.
     pub(crate) fn read(lease: &LeasePaths) -> Option<Self> {
         record::read(&lease.folder().join(DETACHED_JOB_FILE)).ok().flatten()
+    }
+
+    /// Reads the record of a job that is detached, or whose client has not fetched its results.
+    pub(crate) fn read_any(lease: &LeasePaths) -> Option<Self> {
+        Self::read(lease).or_else(|| record::read(&lease.folder().join(UNFETCHED_RESULTS_FILE)).ok().flatten())
     }
 }
 
@@ -340,7 +347,7 @@ fn archive_job(lease: &LeasePaths) -> io::Result<()> {
         }
     }
 
-    let unread = lease.folder().join(DETACHED_JOB_FILE).exists();
+    let unread = DetachedJob::read_any(lease).is_some();
     lease.roots().host().archive().add(lease.epoch(), unread, |directory| {
         // If the record exists, an earlier cleaning run wrote it while all the output was still in place.
         if !job.is_archived {

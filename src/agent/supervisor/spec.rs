@@ -34,7 +34,7 @@ use crate::sandbox;
 use crate::sandbox::root::{self, Image, LeaseRootFs};
 use crate::sandbox::view::PRIVATE_DIRECTORIES;
 use crate::sandbox::{Containment, FilesystemView, Launcher, ProcessSpec, user_names};
-use crate::transfer::{JOB_START_VARIABLE, RESULTS_LIMIT_VARIABLE, Task};
+use crate::transfer::{CACHE_VARIABLE, JOB_START_VARIABLE, ORIGIN_VARIABLE, RESULTS_LIMIT_VARIABLE, Task};
 
 /// The longest directory that leaves room for `/tmux-UID/default` in the path of a Unix socket.
 const MAX_TMUX_DIRECTORY_BYTES: usize = 83;
@@ -279,6 +279,10 @@ pub(super) fn build_execution_spec(
         let limit = output_bytes.saturating_mul(RESULT_FILES_LIMIT_FACTOR);
         env.insert(RESULTS_LIMIT_VARIABLE.to_owned(), limit.to_string());
         output_bytes = limit.saturating_add(RESULT_FILES_MARGIN_BYTES);
+    }
+    if job.helper == Some(HelperWork::Copy(Task::Project)) {
+        env.insert(CACHE_VARIABLE.to_owned(), job.cache.clone());
+        env.insert(ORIGIN_VARIABLE.to_owned(), crate::directories::caches::project_origin(lease));
     }
     if job.helper == Some(HelperWork::Copy(Task::Results)) {
         env.extend(job_start_time(lease).map(|time| (JOB_START_VARIABLE.to_owned(), time.as_nanos().to_string())));

@@ -35,6 +35,7 @@ use tracing::Instrument as _;
 use crate::host::{Host, LeasePaths};
 use crate::processes::spawn_blocking_in_span;
 use crate::supervisor;
+use crate::supervisor::commands::{RESULTS_EXECUTION_ID, UNFETCHED_RESULTS_FILE};
 use crate::supervisor::{ExecutionState, Exit, StartOutcome, Stream, TerminalSize};
 use crate::worker::state::Facts;
 use crate::worker::{WorkerHandle, Workers};
@@ -267,6 +268,11 @@ impl ExecutionService for Executions {
         let lease = self.authorize_started_execution(check::validate_signal(&request)?).await?;
         // Signalling a command that has already ended is not an error.
         run_blocking_io(move || {
+            let stops =
+                [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGKILL, libc::SIGTERM].contains(&request.signal);
+            if stops && matches!(supervisor::execution_state(&lease)?, ExecutionState::Running { .. }) {
+                crate::directories::caches::mark_interrupted(&lease);
+            }
             if request.close_stdout {
                 supervisor::close_output(&lease, Stream::Stdout)?;
             }
@@ -344,6 +350,11 @@ impl ExecutionService for Executions {
         let request = request.into_inner();
         let execution_ref = check::validate_named_execution(request.execution.as_ref())?;
         let lease = self.authorize_read(execution_ref).await?.execution;
+        if lease.execution_id() == Some(RESULTS_EXECUTION_ID) {
+            let request = lease.folder().join(UNFETCHED_RESULTS_FILE);
+            return Ok(Response::new(RemoveOutputResponse { removed: std::fs::remove_file(request).is_ok() }));
+        }
+
         let deadline = Instant::now() + limits::SUPERVISOR_EXIT_TIMEOUT;
         loop {
             let state = execution_state(&lease).await?;

@@ -88,8 +88,8 @@ pub(crate) struct LeaseRequestArgs {
 // Options that select the files to download after the command finishes.
 #[derive(Debug, Args)]
 pub(crate) struct FetchArgs {
-    /// File or directory to download to the same local path afterward. If the command fails, only the files that it
-    /// wrote are downloaded. Supports `*` and `**`. Can be repeated
+    /// File or directory to download to the same local path afterward, even if the command fails. What earlier jobs
+    /// have left there on the worker is deleted first. Supports `*` and `**`. Can be repeated
     #[arg(long = "fetch", value_name = "PATH")]
     pub(crate) paths: Vec<PathBuf>,
 }

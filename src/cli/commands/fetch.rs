@@ -1,17 +1,15 @@
-//! The `remuda fetch` command, which downloads the files that `run --detach --fetch` collected, to the same paths that
-//! `--fetch` would use.
+//! The `remuda fetch` command, which downloads the results that a host has kept, to the same paths that `--fetch`
+//! would use.
 //!
 //! `remuda_transfer::project` decides which files may be written where.
 
-use std::ffi::OsString;
 use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use remuda_transfer::project::{self, Destination, Wanted};
-use remuda_transfer::shown;
+use remuda_transfer::project::{self, Destination};
+use remuda_transfer::{as_path, shown};
 use remuda_wire::agent::v1::JobCommand;
 use tokio::sync::mpsc;
 
@@ -54,7 +52,7 @@ async fn download_results(
 ) -> Result<(), Failure> {
     let name = args.job.as_deref();
     let mut reader = JobReader::find(context.client()?, name, true).await?.ok_or_else(|| left_queue_error(name))?;
-    let (results, has_failed) = wait_for_results(&mut reader).await?;
+    let results = wait_for_results(&mut reader).await?;
     if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
         let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
         return Err(Failure::other(format!("the host could not collect the results of {}: {why}", reader.key.job)));
@@ -62,21 +60,15 @@ async fn download_results(
 
     // The host reports which paths were requested. Validate them like `--fetch` arguments, because the host is not
     // trusted.
-    let paths = results.results.iter().map(|path| resolve_fetch_path("", Path::new(&OsString::from_vec(path.clone()))));
+    let paths = results.results.iter().map(|path| resolve_fetch_path("", as_path(path)));
     let paths: Vec<_> = paths.collect::<Result<_, _>>()?;
 
     let directory = match &args.to {
         Some(to) => ResultDirectory::at(create_directory(to)?, &reader.key),
         None => default_directory(&reader).await,
     };
-    let target = directory.prepare_fetch(&reader.key, paths, has_failed);
-    let Download { fetched, missing, errors } = download(&mut reader, &results, target, cleanup_guard).await?;
-
-    let is_stored = missing == 0;
-    if is_stored {
-        reader.confirm_stored(&results.id).await;
-    }
-    errors.finish(!is_stored || results.exit.as_ref().is_none_or(|exit| shell_status(exit) != 0))?;
+    let target = directory.prepare_fetch(&reader.key, paths);
+    let fetched = download(&mut reader, &results, target, cleanup_guard).await?;
 
     let prefix =
         args.to.as_deref().unwrap_or_else(|| if directory.is_current() { Path::new("") } else { &directory.path });
@@ -91,33 +83,24 @@ fn create_directory(path: &Path) -> Result<PathBuf, Failure> {
 
 /// Returns the directory in which a job's results belong, and names it unless it is the current one.
 async fn default_directory(reader: &JobReader) -> ResultDirectory {
-    let directory = ResultDirectory::of_detached_job(&reader.key, reader.job()).await;
+    let directory = ResultDirectory::of_job(&reader.key, reader.job()).await;
     if directory.path != current_directory() {
         print_note(format_args!("remuda: the files go to {}; --to chooses another directory", shown(&directory.path)));
     }
     directory
 }
 
-/// A finished download of a job's results.
-struct Download {
-    /// The paths that were written.
-    fetched: Vec<PathBuf>,
-    /// The number of files that could not be written.
-    missing: u64,
-    errors: CopyErrors,
-}
-
-/// Downloads the files that the command `results` has collected into one directory.
+/// Downloads the files that the command `results` has collected into one directory, and returns their paths.
 async fn download(
     reader: &mut JobReader,
     results: &JobCommand,
-    (wanted, destination): (Wanted, Destination),
+    destination: Destination,
     cleanup_guard: mpsc::Sender<()>,
-) -> Result<Download, Failure> {
+) -> Result<Vec<PathBuf>, Failure> {
     let errors = CopyErrors::default();
     let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let writing = spawn_copy_thread(Some(cleanup_guard), &errors, move |report| {
-        project::fetch_into(&wanted, &destination, ChunkReader::new(arrived), report)
+        project::fetch(&destination, ChunkReader::new(arrived), report)
     });
 
     let mut offsets = [0; 2];
@@ -162,23 +145,23 @@ async fn download(
         ),
         _ => copy_failure(&error),
     })?;
-    Ok(Download { fetched, missing, errors })
+    if missing == 0 {
+        reader.confirm_stored(&results.id).await;
+    }
+    errors.finish(missing > 0 || results.exit.as_ref().is_none_or(|exit| shell_status(exit) != 0))?;
+    Ok(fetched.written)
 }
 
-/// Waits for a detached job to finish. Returns the command that collected its `--fetch` files on the worker, and
-/// whether the job's own command has failed or was lost.
-async fn wait_for_results(reader: &mut JobReader) -> Result<(JobCommand, bool), Failure> {
+/// Waits for a job to finish, and returns the command that collected its `--fetch` files on the worker.
+async fn wait_for_results(reader: &mut JobReader) -> Result<JobCommand, Failure> {
     let mut line = StatusLine::default();
     loop {
         let listed = reader.commands().await?;
-        let exit = listed.commands.iter().find(|command| command.id.is_empty()).and_then(|own| own.exit.as_ref());
-        let has_failed = exit.is_none_or(|exit| shell_status(exit) != 0);
         match listed.commands.into_iter().find(|command| !command.results.is_empty() && !command.running) {
-            Some(results) => return Ok((results, has_failed)),
+            Some(results) => return Ok(results),
             None if listed.over => {
                 let job = &reader.key.job;
-                let why = "files are only kept by `run --detach --fetch`, and older agents discard them if the job is \
-                           stopped";
+                let why = "a host keeps only the files that `run --fetch` names and has not fetched itself";
                 return Err(Failure::NotFound(format!("{job} has left no results: {why}")));
             }
             None => line.show(&format!("waiting for {} to finish", reader.key.job)),

@@ -26,10 +26,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use remuda_client::execution::RootOptions;
-use remuda_client::{Client, Lease, WorkerReturnError};
+use remuda_client::{Acquire, Client, Error, Lease, Outcome, WorkerReturnError};
+use remuda_wire::reasons;
+use tonic::Code;
 
 use crate::args::{Context, LeaseRequestArgs, RunArgs};
-use crate::commands::copy::{JobFiles, Sharing, print_progress};
+use crate::commands::copy::{JobFiles, print_progress};
 use crate::commands::exec::new_execution_id;
 use crate::commands::leases;
 use crate::commands::remote::environment::parse_env_args;
@@ -93,7 +95,7 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
 
     let wait_timeout = waiting::wait_timeout(args.wait, leases::DEFAULT_WAIT_TIMEOUT);
     let lease = tokio::select! {
-        lease = acquire_worker(&client, &wanted, &root, &mut files, wait_timeout, args.ttl) => lease?,
+        lease = acquire_worker(&client, &wanted, &root, (&mut files, args.detach), wait_timeout, args.ttl) => lease?,
         signal = signals.next() => {
             signals.finish_cancellation().await;
             return Ok(exit_status_for_signal(signal));
@@ -136,12 +138,16 @@ async fn run_and_return(context: &Context, args: RunArgs, report: &mut StatusRep
             if !exit.output_closed && job_exit_code(&exit.status).is_some_and(|code| code != 0) {
                 files.print_cache_hint(&lease);
             }
-            files.fetch(&client, &lease, &exit.status, &mut signals).await
+            terms.explain_expiry(files.fetch(&client, &lease, &exit.status, &mut signals).await).await
         }
         Ok(JobEnd::Signalled(..)) | Err(_) => Ok(()),
     };
     drop(stored);
-    terms.unfetched_job.take_if(|_| fetched.is_ok());
+    // The host keeps the results of a job that was cut off, but not of one that the user has interrupted.
+    if fetched.is_ok() && end.is_ok() {
+        terms.unfetched_job = None;
+        files.release_results(&client, &lease).await;
+    }
 
     report.exit = end.as_ref().ok().and_then(JobEnd::status).cloned();
     let wait = if args.wait_clean { CleaningWaitMode::Clean } else { CleaningWaitMode::for_job_files(&files) };
@@ -176,7 +182,7 @@ pub(super) async fn acquire_worker(
     client: &Client,
     wanted: &LeaseRequestArgs,
     root: &RootOptions,
-    files: &mut JobFiles,
+    (files, detach): (&mut JobFiles, bool),
     wait: Duration,
     ttl: Option<Duration>,
 ) -> Result<Lease, Failure> {
@@ -194,7 +200,10 @@ pub(super) async fn acquire_worker(
     }
 
     let acquire = async |asked: &_| client.acquire_reachable(asked, |_| ()).await;
-    let lease = leases::acquire_under_free_name(client, &request, 1, wanted, acquire).await?;
+    let mut lease = leases::acquire_under_free_name(client, &request, 1, wanted, acquire).await?;
+    if detach && !files.results().is_empty() {
+        lease = move_to_host_that_keeps_results(client, &request, lease).await?;
+    }
     // A pull can take minutes, in which the user's other commands must be able to find the lease.
     let _stored = (*root != RootOptions::default()).then(|| LeaseFileGuard::new(lease.key()));
     let (lease, _) = prepare_roots_or_return(client, &request, vec![(lease, remuda_wire::v1::Lease::default())], root)
@@ -204,7 +213,29 @@ pub(super) async fn acquire_worker(
 
     let may_use_other_label = has_labels && files.project().is_some();
     let has_chosen_key = has_job_key || (may_use_other_label && caches::uses_other_key_label(client, &lease).await);
-    files.sharing = if has_chosen_key { Sharing::JobKey } else { Sharing::Checkout };
+    files.has_derived_key = !has_chosen_key;
+    Ok(lease)
+}
+
+/// Exchanges a lease until its host keeps the results of ended jobs. Returns the worker and fails if no host does.
+async fn move_to_host_that_keeps_results(
+    client: &Client,
+    request: &Acquire,
+    mut lease: Lease,
+) -> Result<Lease, Failure> {
+    let mut failed = Vec::new();
+    // If this call fails, the agent still refuses to start the job.
+    while client.logs(lease.key())?.commands().await.is_ok_and(|listed| listed.discards_output) {
+        let message = format!("the host of {} does not keep the files of finished jobs", lease.worker());
+        let error = Error::local(reasons::OUTPUT_NOT_KEPT.name, Code::NotFound, Outcome::Absent, message);
+        let Some((key, _)) = Box::pin(client.move_after_failed_pull(request, lease.key(), &error, &mut failed)).await
+        else {
+            // If this fails, the worker is freed when its lease expires.
+            drop(client.return_unused(lease.key()).await);
+            return Err(error.into());
+        };
+        lease = client.hold(key);
+    }
     Ok(lease)
 }
 
@@ -233,6 +264,7 @@ async fn upload_and_run(
         client.execution(lease.key())?
     };
     let execution = merge_output_if_shared(execution.in_folder(files.work_dir()).without_cache(files.no_cache));
+    let execution = if detach { execution } else { execution.keeping_results(files.results()) };
     let execution = match timeout {
         Some(timeout) => execution.with_timeout(timeout).await?,
         None => execution,
@@ -240,8 +272,8 @@ async fn upload_and_run(
     let execution = Arc::new(terminal::with_terminal_if(job.terminal, execution));
 
     *start_attempted = true;
+    files.expect_later_fetch(lease.key());
     if detach {
-        files.save_destination(lease.key());
         let started = tokio::select! {
             started = execution.detach(job.command.clone(), job.env.clone(), files.results()) => started?,
             signal = signals.next() => return Ok(Some(JobEnd::Signalled(signal, None))),
@@ -270,7 +302,7 @@ fn print_detach_notice(lease: &Lease, files: &JobFiles, keeps_output: bool) {
     let job = lease.job();
     match (keeps_output, files.results().is_empty()) {
         (false, _) => crate::output::streams::print_note(format_args!(
-            "warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be \
+            "warning: the host of {} does not keep the output of finished jobs; only the exit status will be \
              available",
             lease.worker()
         )),

@@ -102,7 +102,7 @@ async fn lease_and_run_shell(context: &Context, args: ShellArgs) -> Result<u8, F
             &client,
             &wanted,
             &root_options,
-            &mut shell.files,
+            (&mut shell.files, false),
             waiting::wait_timeout(wait, leases::DEFAULT_WAIT_TIMEOUT),
             None,
         ) => lease?,

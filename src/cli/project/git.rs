@@ -1,16 +1,15 @@
 //! Queries git about a project. This runs the `git` program, because nothing else honors all of its settings, its index
 //! and its ignore patterns.
 
-use std::collections::HashSet;
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use remuda_transfer::shown;
+use remuda_transfer::project::GitRules;
+use remuda_transfer::{as_path, shown};
 
-use super::as_path;
 use crate::error::Failure;
 
 /// The variables that git sets to tell a hook its repository. They are removed because they would also apply to
@@ -138,13 +137,13 @@ pub(super) struct WorkTreeFiles {
     pub(super) empty_submodules: Vec<Vec<u8>>,
 }
 
-/// Lists the tracked files and the untracked, unignored files under `top`, including those of submodules and nested
-/// repositories.
-pub(super) fn list_files(top: &Path) -> Result<WorkTreeFiles, Failure> {
+/// Lists the tracked files and the untracked, unignored files of the repository at `prefix` below `top`, including those
+/// of submodules and nested repositories. `prefix` is empty or ends in `/`.
+pub(super) fn list_files(top: &Path, prefix: Vec<u8>) -> Result<WorkTreeFiles, Failure> {
     let mut found = Vec::new();
     let mut repositories = Vec::new();
     let mut empty_submodules = Vec::new();
-    let mut pending = vec![Vec::new()];
+    let mut pending = vec![prefix];
 
     while let Some(repository) = pending.pop() {
         let args = ["ls-files", "-z", "-t", "--stage", "--cached", "--others", "--exclude-standard"];
@@ -179,40 +178,7 @@ pub(super) fn list_changes(git: &Git) -> Result<Vec<Change>, Failure> {
     Ok(listed.split(|byte| *byte == 0).filter_map(parse).collect())
 }
 
-/// Returns `true` if nothing has happened in a work tree's repository but its clone and one checkout, as in a CI job.
-pub(super) fn is_new_clone(top: &Path) -> bool {
-    let steps = Git::new(top).lines(&["reflog", "-3", "--format=%gs"], b"").unwrap_or_default();
-    let is_setup = |step: &String| step.starts_with("clone:") || step.starts_with("checkout:");
-    matches!(steps.len(), 1 | 2) && steps.iter().all(is_setup)
-}
-
-/// Lists the files under `top` that are the same as in `HEAD`, including those of submodules. A repository that git
-/// cannot read has no such files.
-pub(crate) fn list_committed(top: &Path) -> HashSet<Vec<u8>> {
-    let mut committed = HashSet::new();
-    let mut pending = vec![Vec::new()];
-    while let Some(repository) = pending.pop() {
-        let directory = top.join(as_path(&repository));
-        let Ok(listed) = git_stdout(&directory, &["ls-files", "-z", "-t", "--stage"]) else { continue };
-        // Unlike the paths of `ls-files`, those of `status` start at the root of the work tree, which may be above
-        // `top`.
-        let Ok(within) = git_stdout(&directory, &["rev-parse", "--show-prefix"]) else { continue };
-        let within = within.strip_suffix(b"\n").unwrap_or(&within);
-        let Ok(changes) = list_changes(&Git::new(&directory)) else { continue };
-        let changed: HashSet<_> = changes.iter().filter_map(|(_, path)| path.strip_prefix(within)).collect();
-        for (name, is_repository) in listed.split(|byte| *byte == 0).filter_map(parse_ls_files_line) {
-            let path = [&repository[..], name].concat();
-            if is_repository && is_checked_out(&top.join(as_path(&path))) {
-                pending.push([&path[..], b"/"].concat());
-            } else if !changed.contains(name) {
-                committed.insert(path);
-            }
-        }
-    }
-    committed
-}
-
-fn is_checked_out(repository: &Path) -> bool {
+pub(super) fn is_checked_out(repository: &Path) -> bool {
     !repository.is_symlink() && repository.join(".git").exists()
 }
 
@@ -238,10 +204,7 @@ pub(super) fn remote_url(top: &Path) -> Result<Option<String>, Failure> {
 /// Returns git's ignore patterns that are stored outside the project: the user's global ones, followed by this clone's.
 pub(super) fn exclude_patterns(top: &Path) -> Result<String, Failure> {
     let set = run_git(top, &["config", "--path", "core.excludesFile"])?;
-    let config = std::env::var_os("XDG_CONFIG_HOME").filter(|config| !config.is_empty()).map(PathBuf::from);
-    let default_file =
-        config.or_else(|| Some(std::env::home_dir()?.join(".config"))).map(|config| config.join("git/ignore"));
-    let own = if set.status.success() { Some(parse_path_line(set.stdout)) } else { default_file };
+    let own = if set.status.success() { Some(parse_path_line(set.stdout)) } else { GitRules::global_file() };
     let clone_excludes = parse_path_line(git_stdout(top, &["rev-parse", "--git-path", "info/exclude"])?);
     let texts = own.into_iter().chain([clone_excludes]).filter_map(|file| std::fs::read(top.join(file)).ok());
     Ok(texts.map(|text| String::from_utf8_lossy(&text).into_owned()).collect::<Vec<_>>().join("\n"))

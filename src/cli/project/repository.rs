@@ -25,7 +25,6 @@ mod store;
 use std::path::Path;
 
 use remuda_transfer::project::Source;
-use remuda_wire::agent::v1::IgnoreFile;
 
 use super::git::{self, Git};
 use super::{as_path, directory_id, has_path_with_prefix};
@@ -72,7 +71,5 @@ pub(super) fn add_repository(source: &mut Source, prefix: &[u8], cache: Option<&
     let files = store.finish().into_iter();
     source.external.extend(files.map(|(name, location)| ([&directory, &b"/"[..], name.as_bytes()].concat(), location)));
     source.ignored.repositories.push(prefix.strip_suffix(b"/").unwrap_or(prefix).to_vec());
-    // Agents of earlier releases would keep a job's hook if an ignore pattern matched it.
-    source.ignored.ignore_files.push(IgnoreFile { folder: directory, text: "!*".to_owned() });
     Ok(store)
 }

@@ -8,110 +8,99 @@
 //! * A received symlink never points outside the project.
 //! * A file is either replaced completely or left unchanged. `merge.rs` decides which.
 
+use std::fs;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
-use std::time::SystemTime;
 
+use remuda_daemon::io_errors::ignore_not_found;
 use remuda_wire::agent::v1::ProjectFile;
 use remuda_wire::agent::v1::project_part::Part;
 use rustix::fs::FileType;
 
 use super::files::{self, ProjectTree, parent_of};
 use super::index::{ContentHash, finalize_content_hash};
-use super::merge::{Destination, Merger};
+use super::merge::{Destination, Fetched, Merger};
 use super::protocol_error;
 use super::stream::SyncStreamReader;
 use crate::stage::StagingDirectory;
-use crate::{Report, as_path, error_message, pattern, shown, with_path};
+use crate::{Report, as_path, error_message, is_below, pattern, shown, with_path};
 
-/// The files to fetch from a worker after a job, and the local directory to put them in.
-#[derive(Debug, Clone)]
-pub struct Wanted {
-    /// The local directory that corresponds to the job's working directory.
-    pub top: PathBuf,
-    /// The paths and patterns to fetch, relative to `top`.
-    pub paths: Vec<PathBuf>,
-    /// The time on this machine at which the job started. Local files modified since then are not replaced.
-    pub since: SystemTime,
-    /// The suffix to append to a fetched file's name, so that it does not overwrite a local file that was modified
-    /// during the job.
-    pub suffix: String,
-}
-
-/// Works like [`fetch_into`], for a directory about which nothing else is known.
-///
-/// # Errors
-///
-/// Fails in the same cases as [`fetch_into`].
-pub fn fetch(wanted: &Wanted, from: impl Read, report: &mut Report) -> io::Result<Vec<PathBuf>> {
-    fetch_into(wanted, &Destination::default(), from, report)
-}
-
-/// Receives a job's result files from the worker and writes them into the local project directory. Returns the paths of
-/// the files that were created or changed. A file that cannot be written is reported and skipped.
+/// Receives a job's results from the worker and writes them into the local directory. A file that cannot be written is
+/// reported and skipped.
 ///
 /// # Errors
 ///
 /// Fails if the stream is truncated or contains a file that was not requested, or if the disk is full.
-pub fn fetch_into(
-    wanted: &Wanted,
-    destination: &Destination,
-    from: impl Read,
-    report: &mut Report,
-) -> io::Result<Vec<PathBuf>> {
-    let mut merger = Merger::new(wanted, destination);
-    let received = receive_results(wanted, &mut merger, from, report);
-    // The files that arrived before an error stay, so they are recorded and reported too.
-    let written = merger.finish(report);
-    received.map(|()| written)
+pub fn fetch(destination: &Destination, from: impl Read, report: &mut Report) -> io::Result<Fetched> {
+    let mut merger = Merger::new(destination);
+    let received = receive_results(destination, &mut merger, from, report);
+    // The files that arrived before an error stay, so they are dated and reported too.
+    let fetched = merger.finish(report);
+    received.map(|()| fetched)
 }
 
-fn receive_results(wanted: &Wanted, merger: &mut Merger<'_>, from: impl Read, report: &mut Report) -> io::Result<()> {
+fn receive_results(
+    destination: &Destination,
+    merger: &mut Merger<'_>,
+    from: impl Read,
+    report: &mut Report,
+) -> io::Result<()> {
     let mut from = SyncStreamReader::new(from)?;
-    let mut tree = ProjectTree::new(&wanted.top);
+    let mut stage = None;
 
     loop {
-        let file = match from.next()? {
-            Part::File(file) => file,
+        let (file, is_deleted) = match from.next()? {
+            Part::File(file) if files::validated_file_type(&file)? != FileType::Directory => (file, false),
+            Part::Deleted(file) if is_below(&file.path) => (file, true),
+            Part::Modified(path) => {
+                merger.note_change_by_job(path);
+                continue;
+            }
             Part::Done(_) => return Ok(()),
             _ => return Err(protocol_error("received an unexpected message")),
         };
 
-        let kind = files::validated_file_type(&file)?;
         let path = as_path(&file.path);
-        if kind == FileType::Directory || !wanted.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, path))
-        {
+        if !destination.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, path)) {
             return Err(protocol_error(&format!("the worker sent {}, which was not requested", shown(path))));
         }
 
-        let stage = match create_staging_directory(&mut tree, &file.path) {
-            Ok(stage) => stage,
-            Err(error) => {
-                report.record_failure(path, error_message(&error));
-                from.read_content(|_| Ok(()))?;
-                continue;
-            }
+        let stored = match (check_result(destination, &file), is_deleted) {
+            (checked, true) => checked.and_then(|()| merger.delete(&file)),
+            (checked, false) => match checked.and_then(|()| staging_path(&mut stage, &mut merger.tree, &file.path)) {
+                Ok(new) => receive_result(&file, &new, &mut from, report)?
+                    .map_or(Ok(()), |hash| merger.merge(&file, hash, &new)),
+                Err(error) => from.read_content(|_| Ok(())).and(Err(error)),
+            },
         };
-
-        let new = stage.0.join("new");
-        let Some(hash) = receive_result(&file, &new, &mut from, report)? else { continue };
-        if let Err(error) = merger.merge(&mut tree, &file, hash, &new) {
+        if let Err(error) = stored {
             report.record_failure(path, error_message(&error));
         }
     }
 }
 
-/// Creates a temporary staging directory in the nearest existing parent of a file that is being fetched. Missing
-/// parents are not created yet, because the user may have deleted them.
-fn create_staging_directory(tree: &mut ProjectTree, path: &[u8]) -> io::Result<StagingDirectory> {
+/// Fails if a requested file must not be fetched.
+fn check_result(destination: &Destination, file: &ProjectFile) -> io::Result<()> {
     // Git runs commands named in its configuration, so protect `.git`. Some file systems ignore case.
-    if as_path(path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
+    if as_path(&file.path).iter().any(|name| name.eq_ignore_ascii_case(".git")) {
         return Err(io::Error::other("refusing to write a fetched file into .git"));
     }
+    if destination.may_have_leftovers && file.hash.is_empty() && file.unchanged_since.is_some() {
+        return Err(io::Error::other("was left by an earlier job; pass this --fetch to the lease's first upload too"));
+    }
+    Ok(())
+}
 
+/// Returns an unused temporary path in the nearest existing parent of a file that is being fetched. Missing parents are
+/// not created yet, because the user may have deleted them. `stage` keeps the staging directory for the next file.
+fn staging_path(stage: &mut Option<StagingDirectory>, tree: &mut ProjectTree, path: &[u8]) -> io::Result<PathBuf> {
     let mut parents = std::iter::successors(parent_of(path), |directory| parent_of(directory));
     let existing = parents.find(|parent| matches!(tree.metadata(parent), Ok(Some(found)) if found.is_dir()));
-    StagingDirectory::create(&tree.path(existing.unwrap_or_default()), false)
+    let parent = tree.path(existing.unwrap_or_default());
+
+    let reusable = stage.take().filter(|stage| stage.0.parent() == Some(&parent));
+    let new = stage.insert(reusable.map_or_else(|| StagingDirectory::create(&parent, false), Ok)?).0.join("new");
+    ignore_not_found(fs::remove_file(&new)).map(|()| new)
 }
 
 /// Reads one of a job's result files from the stream, writes it to the temporary path `new`, and returns its hash.

@@ -3,20 +3,19 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use remuda_daemon::atomic_file::{AtomicFile, Durability, folder_of};
 use remuda_daemon::io_errors::if_present;
-use remuda_wire::agent::v1::project_part::Part;
-use remuda_wire::agent::v1::{ProjectFile, ProjectFileEnd};
+use remuda_wire::agent::v1::ProjectFile;
 use rustix::fs::{FileType, OFlags};
 use rustix::process::{getegid, geteuid};
 
 use super::index::{ContentHash, finalize_content_hash};
-use super::stream::{SyncStreamReader, SyncStreamWriter};
+use super::stream::SyncStreamReader;
 use super::{PATH_MAX, protocol_error};
 use crate::os::file_type;
 use crate::{as_path, content, is_below, limits, with_path};
@@ -133,6 +132,17 @@ impl ProjectTree {
         Ok(())
     }
 
+    /// Deletes the directories that are left empty after the removal of `path`, as git does. It works upward from that
+    /// path, and stops at a directory that is not empty or for which `is_kept` returns `true`.
+    pub(super) fn remove_empty_directories(&mut self, path: &[u8], is_kept: impl Fn(&[u8]) -> bool) {
+        for path in std::iter::successors(Some(path), |path| parent_of(path)).take_while(|path| !is_kept(path)) {
+            if self.metadata(path).is_ok_and(|found| found.is_some()) && fs::remove_dir(self.path(path)).is_err() {
+                return;
+            }
+            self.known_directories.remove(path);
+        }
+    }
+
     /// Clears the cache of known directories, after one may have been replaced.
     pub(super) fn forget_directories(&mut self) {
         self.known_directories.clear();
@@ -141,7 +151,7 @@ impl ProjectTree {
 
 /// Passes a file's contents, or a symlink's target, to `on_chunk` in chunks. The inner error is from reading the file,
 /// and the outer one from `on_chunk`.
-fn read(
+pub(super) fn read(
     path: &Path,
     metadata: &Metadata,
     mut on_chunk: impl FnMut(Vec<u8>) -> io::Result<()>,
@@ -168,30 +178,6 @@ pub(super) fn hash_file(path: &Path, metadata: &Metadata) -> io::Result<ContentH
     let mut hasher = blake3::Hasher::new();
     read(path, metadata, |data| hasher.write_all(&data))??;
     Ok(finalize_content_hash(&hasher))
-}
-
-/// Writes the entry `file` to the sync stream, followed by the contents at `path`, whose metadata is `found`. Calls
-/// `sent` with each chunk. The inner error is from reading the file, and the outer one from writing to the stream.
-///
-/// Once the stream is longer than `limit` bytes, the file is marked as incomplete and the inner error is `FileTooLarge`.
-pub(super) fn send(
-    to: &mut SyncStreamWriter<impl Write>,
-    file: ProjectFile,
-    path: &Path,
-    found: &Metadata,
-    limit: u64,
-    mut sent: impl FnMut(&[u8]),
-) -> io::Result<io::Result<()>> {
-    to.add(Part::File(file))?;
-    let mut is_over_limit = false;
-    let read = read(path, found, |data| {
-        is_over_limit = to.compressed_bytes_written() > limit;
-        sent(&data);
-        if is_over_limit { Err(ErrorKind::FileTooLarge.into()) } else { to.add(Part::Data(data)) }
-    });
-    let read = if is_over_limit { read.flatten() } else { read? };
-    to.add(Part::End(ProjectFileEnd { cut: read.is_err() }))?;
-    Ok(read)
 }
 
 /// Reads a regular file of at most `max_bytes`. Anything else that a job may have put there, such as a pipe, is empty.
@@ -230,10 +216,12 @@ pub(super) fn receive(
 }
 
 /// Gives a file, symlink or directory back to this process's user and group if a job changed its owner, as a job that
-/// runs as root in its own root file system can. Returns `true` if the owner was restored.
-pub(super) fn restore_owner(path: &Path, metadata: &Metadata) -> bool {
+/// runs as root in its own root file system can.
+pub(super) fn restore_owner(path: &Path, metadata: &Metadata) {
     static OWNER: LazyLock<(u32, u32)> = LazyLock::new(|| (geteuid().as_raw(), getegid().as_raw()));
     let (user, group) = *OWNER;
-    (metadata.uid(), metadata.gid()) != (user, group)
-        && std::os::unix::fs::lchown(path, Some(user), Some(group)).is_ok()
+    if (metadata.uid(), metadata.gid()) != (user, group) {
+        // If this is not permitted, the operation that needs the file reports the error.
+        let _ = std::os::unix::fs::lchown(path, Some(user), Some(group));
+    }
 }

@@ -20,12 +20,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 use super::files::{self, ProjectTree};
+use crate::dates::TIMESTAMP_RESOLUTION;
 
 /// The format version of the file that caches a project's hashes. It is the file's first byte, and is followed by a
 /// signature of the rest. A file in another format is ignored.
 const INDEX_FORMAT_VERSION: u8 = 1;
-/// The resolution of the kernel's file timestamps at 100 Hz.
-pub(super) const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(10);
 /// The timestamp resolution of coarse file systems such as FAT.
 const COARSE_TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);
 
@@ -56,11 +55,7 @@ impl FileStatSnapshot {
         Self { size: metadata.len(), inode: metadata.ino(), written, changed }
     }
 
-    pub(super) fn modified(&self) -> SystemTime {
-        to_system_time(self.written)
-    }
-
-    pub(super) fn changed(&self) -> SystemTime {
+    fn changed(&self) -> SystemTime {
         to_system_time(self.changed)
     }
 
@@ -86,9 +81,12 @@ fn to_system_time((seconds, nanos): (i64, i64)) -> SystemTime {
 pub(super) struct FileHashEntry {
     pub(super) hash: ContentHash,
     pub(super) stamp: Option<FileStatSnapshot>,
+    /// On the worker, the modification time that the file had on the client when it was last received.
+    #[serde(skip)]
+    pub(super) sender_time: Option<i64>,
 }
 
-/// Files in the order of their paths, which is also the order in which the client sends their ranks.
+/// Files by their paths.
 pub(super) type HashedFiles = BTreeMap<Vec<u8>, FileHashEntry>;
 
 /// The known hashes of a project's files.
@@ -99,34 +97,40 @@ pub(super) struct FileHashIndex {
     /// The epoch (fencing token) of the lease under which the project was sent to the worker. Unused on the client.
     pub(super) lease: u64,
     pub(super) files: HashedFiles,
-    /// The checkouts that were last sent to the worker, newest first, each with the newest ctime of its files then.
-    /// They are stored after the other fields, where releases before 0.6.0 ignore them.
+    /// The time on the worker at which the lease's first sync ended.
     #[serde(skip)]
-    pub(super) syncs: Vec<(u64, SystemTime)>,
-    /// Whether the index was loaded with a valid signature, so that no job can have written it.
-    #[serde(skip)]
-    pub(super) is_authentic: bool,
+    pub(super) first_sync: Option<SystemTime>,
+}
+
+/// The part of an index that follows the fields of release 0.6.0.
+#[derive(Default, Serialize, Deserialize)]
+struct IndexExtension {
+    /// Unused, but part of the stored format.
+    _syncs: Vec<(u64, SystemTime)>,
+    first_sync: Option<SystemTime>,
+    /// The value of [`FileHashEntry::sender_time`] for each file.
+    sender_times: Vec<Option<i64>>,
 }
 
 impl FileHashIndex {
-    /// Reads the cache of file hashes at `path`, or returns an empty one if there is none. If it was not signed with
-    /// `key`, its file paths are kept but its hashes are not trusted.
-    pub(super) fn load(path: &Path, key: &SigningKey) -> Self {
+    /// Reads the cache of file hashes at `path`, or returns an empty one if there is none. If there is a `key` and the
+    /// file was not signed with it, its file paths are kept but its hashes are not trusted.
+    pub(super) fn load(path: &Path, key: Option<&SigningKey>) -> Self {
         let bytes = files::read_if_regular(path, u64::MAX);
         let Some((signature, rest)) =
             bytes.strip_prefix(&[INDEX_FORMAT_VERSION]).and_then(<[u8]>::split_first_chunk::<32>)
         else {
             return Self::default();
         };
-        let (mut index, syncs): (Self, _) = postcard::take_from_bytes(rest).unwrap_or_default();
-        index.syncs = postcard::from_bytes(syncs).unwrap_or_default();
-        index.is_authentic = blake3::keyed_hash(key, rest) == *signature;
-        if !index.is_authentic {
-            index.files.retain(|path, known| {
-                known.stamp = None;
-                crate::is_below(path)
-            });
+        let (mut index, extension): (Self, _) = postcard::take_from_bytes(rest).unwrap_or_default();
+        if key.is_none_or(|key| blake3::keyed_hash(key, rest) == *signature) {
+            let IndexExtension { first_sync, sender_times, .. } = postcard::from_bytes(extension).unwrap_or_default();
+            index.files.values_mut().zip(sender_times).for_each(|(known, time)| known.sender_time = time);
+            index.first_sync = first_sync;
+        } else {
+            index.files.values_mut().for_each(|known| known.stamp = None);
         }
+        index.files.retain(|path, _| crate::is_below(path));
         index
     }
 
@@ -139,30 +143,31 @@ impl FileHashIndex {
     }
 
     pub(super) fn save(&self, path: &Path, key: &SigningKey) -> io::Result<()> {
-        let rest = postcard::to_vec(&(self, &self.syncs)).map_err(io::Error::other)?;
+        let sender_times = self.files.values().map(|known| known.sender_time).collect();
+        let extension = IndexExtension { first_sync: self.first_sync, sender_times, ..IndexExtension::default() };
+        let rest = postcard::to_vec(&(self, extension)).map_err(io::Error::other)?;
         files::replace(path, &[&[INDEX_FORMAT_VERSION][..], blake3::keyed_hash(key, &rest).as_bytes(), &rest].concat())
     }
 }
 
 impl FileHashEntry {
-    /// The entry of a file that has left the project. It stays until a sweep has removed the file's directory.
-    pub(super) const REMOVED: Self = Self { hash: [0; 16], stamp: None };
-
     /// Creates a cache entry for a file's hash. `at` is a time just before `metadata` was read, and the file must have
     /// been hashed after that. The entry will not be reused if the file changed so close to `at` that its timestamps
     /// could hide another change.
     pub(super) fn new(hash: ContentHash, metadata: &Metadata, at: SystemTime) -> Self {
-        Self { hash, stamp: Some(FileStatSnapshot::of(metadata)).filter(|stamp| stamp.detects_changes_after(at)) }
+        let stamp = Some(FileStatSnapshot::of(metadata)).filter(|stamp| stamp.detects_changes_after(at));
+        Self { hash, stamp, sender_time: None }
     }
 
-    /// Hashes the file at `path`, whose `metadata` must have been read after the time `at`.
-    pub(super) fn read(path: &Path, metadata: &Metadata, at: SystemTime) -> io::Result<Self> {
-        Ok(Self::new(files::hash_file(path, metadata)?, metadata, at))
-    }
-
-    /// Returns the modification time of the file at `path`, which is looked up only if this entry has no stamp.
-    pub(super) fn modified(&self, tree: &mut ProjectTree, path: &[u8]) -> Option<SystemTime> {
-        Some(self.stamp.or_else(|| Some(FileStatSnapshot::of(&tree.metadata(path).ok()??)))?.modified())
+    /// Returns the present metadata and entry of the file that this entry was made for, or `None` if it cannot be read.
+    /// The file is hashed only if it may have changed. `at` is a time before this call.
+    pub(super) fn refresh(&self, tree: &mut ProjectTree, path: &[u8], at: SystemTime) -> Option<(Metadata, Self)> {
+        let found = tree.metadata(path).ok()??;
+        if self.matches(&found) {
+            return Some((found, *self));
+        }
+        let current = Self::new(files::hash_file(&tree.path(path), &found).ok()?, &found, at);
+        Some((found, Self { sender_time: self.sender_time, ..current }))
     }
 
     /// Returns `true` if nothing has changed the file since this entry was made.

@@ -4,57 +4,73 @@
 //!
 //! * A local file is only discarded if the job had it as its input, or if the job has renewed an earlier result.
 //! * If the job wrote a file and the local one stays different, the user is told.
+//! * Afterwards, the directory looks as if the job had run there, and every edit since the upload had come later.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::fs::{self, DirBuilder, Permissions};
 use std::io;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use remuda_daemon::io_errors::ignore_not_found;
 use remuda_wire::agent::v1::ProjectFile;
 
-use super::fetch::Wanted;
 use super::files::{self, ProjectTree, parent_of};
 use super::index::{ContentHash, FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, changed_at};
-use super::order::UNRANKED;
-use super::result_times::ResultTimes;
-use crate::{Report, as_path, shown};
+use crate::dates::Dates;
+use crate::{Report, as_path, error_message, shown};
 
-/// The hash in the fetch history of a file that only got a new time. The next sync must not take that for a `touch`, but
-/// the contents are still the user's.
-const ONLY_DATED: ContentHash = [0xff; 16];
-
-/// How a local directory is related to the job whose results it receives.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum DestinationKind {
-    /// The job's project was sent from this directory.
-    Source,
-    /// The job's files came from elsewhere, such as another clone.
-    #[default]
-    Related,
-    /// The directory may belong to another project. It is treated like [`Self::Related`].
-    Unverified,
-}
-
-/// The relation between a job and the directory that receives its results.
-#[derive(Debug, Clone, Default)]
+/// The results to fetch from a worker, and the local directory that receives them.
+#[derive(Debug, Clone)]
 pub struct Destination {
-    /// How the directory is related to the job.
-    pub kind: DestinationKind,
+    /// The local directory that corresponds to the job's working directory.
+    pub top: PathBuf,
+    /// The paths and patterns to fetch, relative to `top`.
+    pub paths: Vec<PathBuf>,
+    /// The time on this machine at which the command started. Local files modified since then are not replaced.
+    pub since: SystemTime,
+    /// The suffix of a fetched file's name if it must not overwrite the local file.
+    pub suffix: String,
+    /// Whether the job's project was sent from this directory.
+    pub is_source: bool,
+    /// Set if the directory holds the job's project. Otherwise, the fetch touches no file but the results.
+    pub checkout: Option<Checkout>,
+    /// Whether the lease's first sync may have left files of earlier jobs at `paths`. Those are refused.
+    pub may_have_leftovers: bool,
     /// The file that lists what earlier fetches wrote into the directory.
     pub history: Option<PathBuf>,
-    /// The directory that keeps the last replaced file of each path. Without one, they are renamed in place.
+    /// A new directory for the files that this fetch replaces or deletes. Without one, they are renamed in place.
     pub backups: Option<PathBuf>,
-    /// Whether the job's command failed, in which case only the files that it wrote are fetched.
-    pub has_failed: bool,
-    /// The local time at which the job's sources were read, which becomes the modification time of its results.
-    pub sent_at: Option<SystemTime>,
-    /// Lists the files that would be sent from the directory now.
-    pub list_project: Option<ListProject>,
 }
 
-type ListProject = fn(&Path) -> Vec<Vec<u8>>;
+/// A local copy of a job's project.
+#[derive(Debug, Clone, Copy)]
+pub struct Checkout {
+    /// The time of the lease's first upload, or the Unix epoch if that came from another checkout.
+    pub uploaded: SystemTime,
+    /// Lists the files that would be sent from a directory now.
+    pub list_files: fn(&Path) -> io::Result<Vec<Vec<u8>>>,
+}
+
+/// The local changes of a fetch.
+#[derive(Debug, Default)]
+pub struct Fetched {
+    /// The files that were created or replaced.
+    pub written: Vec<PathBuf>,
+    /// The files that were deleted, because the job has deleted them.
+    pub deleted: Vec<PathBuf>,
+}
+
+/// The position of a file in the order of times after a fetch.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Position {
+    /// A result, with its rank.
+    Result(u32),
+    /// A project file that the results may not reflect, with its previous modification time.
+    Edit(SystemTime),
+}
 
 /// The known versions of one requested path. The hashes are `None` if there is no such version.
 #[derive(Debug, Clone, Copy, Default)]
@@ -82,22 +98,20 @@ pub(super) enum Action {
     Write,
     /// Store it at its path with a warning, because the user has deleted the local file.
     Restore,
-    /// Store it at its path, after saving the user's file.
-    ReplaceUsersFile,
-    /// Store it at its path, after saving the result of another job.
-    ReplaceResult,
+    /// Store it at its path, after saving the local file.
+    Replace,
     /// Store it under another name, because both sides have changed the file.
     Conflict,
 }
 
 /// Decides what to do with a fetched file. The first row that matches applies.
-pub(super) fn decide(file: &Versions, destination: &Destination) -> Action {
-    let was_sent_from_here = file.sent.is_some() && destination.kind == DestinationKind::Source;
+pub(super) fn decide(file: &Versions, is_source: bool) -> Action {
+    let was_sent_from_here = file.sent.is_some() && is_source;
     let has_sent_contents = file.sent == Some(file.job);
-    let job_wrote = file.job_touched || (file.sent.is_some() && !has_sent_contents);
+    let job_wrote = file.job_touched || !has_sent_contents;
 
     match file.local {
-        _ if !job_wrote && (was_sent_from_here || destination.has_failed) => Action::Skip,
+        _ if !job_wrote && was_sent_from_here => Action::Skip,
         None if was_sent_from_here => Action::Restore,
         None => Action::Write,
         // Nothing of the user's can be lost.
@@ -107,48 +121,75 @@ pub(super) fn decide(file: &Versions, destination: &Destination) -> Action {
         _ if was_sent_from_here && has_sent_contents && !file.modes_differ => Action::Skip,
         // The local file is the result of an earlier job.
         local if local == file.last_fetched && job_wrote && !file.user_touched => Action::Write,
-        local if local == file.last_fetched => Action::ReplaceResult,
+        local if local == file.last_fetched => Action::Replace,
         // The local file is the user's. It wins if it is a source, or was written while the job ran.
         _ if was_sent_from_here || file.user_touched => Action::Conflict,
-        _ => Action::ReplaceUsersFile,
+        _ => Action::Replace,
     }
 }
 
 /// The state of one fetch.
 pub(super) struct Merger<'a> {
-    wanted: &'a Wanted,
     destination: &'a Destination,
+    pub(super) tree: ProjectTree,
     /// The hashes of the files that fetches have written into the directory.
     history: FileHashIndex,
-    written: Vec<PathBuf>,
-    times: ResultTimes<'a>,
+    fetched: Fetched,
+    dates: Dates<Position>,
+    /// The paths that have the job's version.
+    results: HashSet<Vec<u8>>,
+    /// The project files that were written on the worker after the lease's first upload.
+    changed_by_job: HashSet<Vec<u8>>,
     /// The paths to which each warning applies.
     warnings: BTreeMap<String, BTreeSet<PathBuf>>,
 }
 
 impl<'a> Merger<'a> {
-    pub(super) fn new(wanted: &'a Wanted, destination: &'a Destination) -> Self {
-        let history = destination.history.as_deref().map(|file| FileHashIndex::load(file, &SigningKey::default()));
+    pub(super) fn new(destination: &'a Destination) -> Self {
         Self {
-            wanted,
             destination,
-            history: history.unwrap_or_default(),
-            written: Vec::new(),
-            times: ResultTimes::new(&wanted.top, destination),
+            tree: ProjectTree::new(&destination.top),
+            history: destination.history.as_deref().map(|file| FileHashIndex::load(file, None)).unwrap_or_default(),
+            fetched: Fetched::default(),
+            dates: Dates::default(),
+            results: HashSet::new(),
+            changed_by_job: HashSet::new(),
             warnings: BTreeMap::new(),
         }
     }
 
+    pub(super) fn note_change_by_job(&mut self, path: Vec<u8>) {
+        if self.changed_by_job.len() < super::FILES_MAX {
+            self.changed_by_job.insert(path);
+        }
+    }
+
+    /// Deletes the local copy of a project file that the job has deleted, unless it differs from the one that was sent.
+    pub(super) fn delete(&mut self, file: &ProjectFile) -> io::Result<()> {
+        let local = self.tree.metadata(&file.path)?.filter(|local| !local.is_dir());
+        let Some(local) = local.filter(|_| self.destination.checkout.is_some()) else { return Ok(()) };
+
+        let place = self.tree.path(&file.path);
+        if files::hash_file(&place, &local)?[..] == file.hash {
+            self.back_up(file, "was deleted, as the job has deleted it")?;
+            ignore_not_found(fs::remove_file(place))?;
+            self.fetched.deleted.push(as_path(&file.path).to_owned());
+        } else {
+            self.warn(file, "was deleted by the job, but is kept because your version differs");
+        }
+        Ok(())
+    }
+
     /// Merges one fetched file, whose contents have the hash `hash` and are at the temporary path `staged`.
-    pub(super) fn merge(
-        &mut self,
-        tree: &mut ProjectTree,
-        file: &ProjectFile,
-        hash: ContentHash,
-        staged: &Path,
-    ) -> io::Result<()> {
+    pub(super) fn merge(&mut self, file: &ProjectFile, hash: ContentHash, staged: &Path) -> io::Result<()> {
         let mut path = file.path.clone();
-        let local = tree.metadata(&path)?;
+        let mut local = self.tree.metadata(&path)?;
+        let is_emptied = || self.fetched.deleted.iter().any(|deleted| deleted.starts_with(as_path(&path)));
+        if local.take_if(|local| local.is_dir() && is_emptied()).is_some() {
+            // The job has replaced a directory by this file.
+            fs::remove_dir(self.tree.path(&path))?;
+            self.tree.forget_directories();
+        }
         let local_mode = local.as_ref().and_then(files::portable_file_mode);
         // A project file with the contents of an earlier result is the user's work once anything else has written it.
         let is_current = |entry: &&FileHashEntry| file.hash.is_empty() || local.iter().any(|it| entry.matches(it));
@@ -156,68 +197,58 @@ impl<'a> Merger<'a> {
             job: hash,
             sent: file.hash[..].try_into().ok(),
             // An unreadable file differs from all other versions.
-            local: local.as_ref().map(|local| files::hash_file(&tree.path(&path), local).unwrap_or_default()),
+            local: local.as_ref().map(|local| files::hash_file(&self.tree.path(&path), local).unwrap_or_default()),
             last_fetched: self.history.files.get(&path).filter(is_current).map(|entry| entry.hash),
             modes_differ: local_mode.is_none_or(|mode| (mode ^ file.mode) & !0o677 != 0),
             job_touched: file.unchanged_since.is_none(),
-            user_touched: local.as_ref().is_some_and(|local| changed_at(local) > self.wanted.since),
+            user_touched: local.as_ref().is_some_and(|local| changed_at(local) > self.destination.since),
         };
 
-        match decide(&versions, self.destination) {
-            Action::Skip if versions.sent.is_some() => return Ok(()),
-            Action::Skip => {
-                self.warn(file, "was not fetched, because the command failed");
-                return Ok(());
-            }
+        let action = decide(&versions, self.destination.is_source);
+        match action {
+            Action::Skip => return Ok(()),
             _ if local.as_ref().is_some_and(|local| !local.is_file() && !local.is_symlink()) => {
                 return Err(io::Error::other("is a file on the worker, but not a regular file locally"));
             }
-            Action::AlreadyPresent => {
-                let is_dated = versions.job_touched && !versions.user_touched && file.rank != UNRANKED;
-                if is_dated {
-                    self.times.set(&tree.path(&path), &path, file);
-                }
-                let result = if file.hash == hash { is_dated.then_some(ONLY_DATED) } else { Some(hash) };
-                self.history.files.extend(result.map(|hash| (path, FileHashEntry { hash, stamp: None })));
-                return Ok(());
-            }
-            Action::Write => {}
+            Action::AlreadyPresent | Action::Write => {}
             Action::Restore => {
                 self.warn(file, "was deleted locally during the job, and is back because the job wrote it")
             }
-            Action::ReplaceUsersFile => self.back_up(tree, file, "", "your version")?,
-            // Results have their own directory, so that they never displace a file of the user's.
-            Action::ReplaceResult => self.back_up(tree, file, "fetched", "the result of an earlier fetch")?,
-            Action::Conflict => path = unused_name(tree, &path, &self.wanted.suffix, Some(hash))?,
+            Action::Replace => self.back_up(file, "was replaced")?,
+            Action::Conflict => {
+                path = unused_name(&mut self.tree, &path, &self.destination.suffix, Some(hash))?;
+                let copy = shown(as_path(&path));
+                let message =
+                    format!("was modified locally during the job and was kept; the job's version is in {copy}");
+                self.warn(file, &message);
+            }
         }
 
-        if let Some(directory) = parent_of(&path) {
-            tree.create_directory(directory, &|_| {
-                Err(io::Error::other("is a file or symlink locally, but a directory on the worker"))
-            })?;
+        let new = staged.symlink_metadata()?;
+        if action != Action::AlreadyPresent {
+            if let Some(directory) = parent_of(&path) {
+                self.tree.create_directory(directory, &|_| {
+                    Err(io::Error::other("is a file or symlink locally, but a directory on the worker"))
+                })?;
+            }
+            if let Some(local) = local.filter(|local| local.is_file() && new.is_file()) {
+                // Others never gain access to a file. If the job created it, they have only the access that it gave.
+                let merged = merge_permissions(local.mode(), file.mode);
+                let mode = if file.hash.is_empty() { new.mode() & (merged | 0o700) } else { merged };
+                fs::set_permissions(staged, Permissions::from_mode(mode))?;
+                self.dates.replace(&local, new.len(), || true);
+            }
+            fs::rename(staged, self.tree.path(&path))?;
+            self.fetched.written.push(as_path(&path).to_owned());
         }
-        self.times.set(staged, &path, file);
-        if let Some(local) = local.filter(|local| local.is_file() && !staged.is_symlink()) {
-            // Others never gain access to a file. If the job created it, they have only the access that the job gave.
-            let merged = merge_permissions(local.mode(), file.mode);
-            let mode = if file.hash.is_empty() { fs::metadata(staged)?.mode() & (merged | 0o700) } else { merged };
-            fs::set_permissions(staged, Permissions::from_mode(mode))?;
-        }
-        fs::rename(staged, tree.path(&path))?;
 
-        if path != file.path {
-            let copy = shown(as_path(&path));
-            self.warn(
-                file,
-                &format!("was modified locally during the job and was kept; the job's version is in {copy}"),
-            );
-        } else if versions.sent.is_some_and(|sent| sent != hash)
-            || (versions.local.is_some() && self.destination.kind == DestinationKind::Source)
-        {
-            self.times.add_changed(&path);
+        if new.is_file() {
+            self.dates.add(Position::Result(file.rank), self.tree.path(&path));
         }
-        self.written.push(as_path(&path).to_owned());
-        self.history.files.insert(path, FileHashEntry { hash, stamp: None });
+        if file.hash != hash || action != Action::AlreadyPresent {
+            self.history.files.insert(path.clone(), FileHashEntry { hash, stamp: None, sender_time: None });
+        }
+        self.results.insert(path);
         Ok(())
     }
 
@@ -225,34 +256,62 @@ impl<'a> Merger<'a> {
         self.warnings.entry(message.to_owned()).or_default().insert(as_path(&file.path).to_owned());
     }
 
-    /// Saves a local file that is about to be replaced, in the backup directory with this added extension.
-    fn back_up(&mut self, tree: &mut ProjectTree, file: &ProjectFile, extension: &str, what: &str) -> io::Result<()> {
-        let local = tree.path(&file.path);
-        let backups = self.destination.backups.as_ref().map(|backups| backups.with_added_extension(extension));
-
-        let had_copy = backups.as_ref().is_some_and(|it| it.join(as_path(&file.path)).symlink_metadata().is_ok());
-        let place = match backups.filter(|backups| save_copy(&local, backups, &file.path).is_ok()) {
-            Some(backups) => backups,
+    /// Saves a local file that is about to be replaced or deleted, and tells the user `what` has happened to it.
+    fn back_up(&mut self, file: &ProjectFile, what: &str) -> io::Result<()> {
+        let local = self.tree.path(&file.path);
+        let place = match self.destination.backups.as_ref().filter(|it| save_copy(&local, it, &file.path).is_ok()) {
+            Some(backups) => backups.clone(),
             None => {
-                let copy = unused_name(tree, &file.path, &format!(".before{}", self.wanted.suffix), None)?;
-                fs::rename(local, tree.path(&copy)).map(|()| as_path(&copy).to_owned())?
+                let copy =
+                    unused_name(&mut self.tree, &file.path, &format!(".before{}", self.destination.suffix), None)?;
+                fs::rename(local, self.tree.path(&copy)).map(|()| as_path(&copy).to_owned())?
             }
         };
-        self.warn(file, &format!("was replaced; {what} is in {}", shown(&place)));
-        if had_copy && extension.is_empty() && place.is_absolute() {
-            self.warn(file, "only its last replaced version is kept, so the copy from an earlier fetch is gone");
+        self.warn(file, &format!("{what}; your version is in {}", shown(&place)));
+        Ok(())
+    }
+
+    /// Schedules new times for the oldest project file that the results may not reflect, and for all newer ones.
+    fn date_edits(&mut self, checkout: Checkout) -> io::Result<()> {
+        let mut files = Vec::new();
+        for path in (checkout.list_files)(&self.destination.top)? {
+            let is_candidate = !self.results.contains(&path) && !files::is_in_git_directory(&path);
+            if let Some(found) = self.tree.metadata(&path)?.filter(|found| is_candidate && found.is_file()) {
+                let is_edited = changed_at(&found) > checkout.uploaded || self.changed_by_job.contains(&path);
+                files.push((found.modified()?, is_edited, path));
+            }
+        }
+
+        let oldest_edit = files.iter().filter(|(_, is_edited, _)| *is_edited).map(|(time, ..)| *time).min();
+        for (time, _, path) in files.into_iter().filter(|(time, ..)| oldest_edit.is_some_and(|oldest| *time >= oldest))
+        {
+            self.dates.add(Position::Edit(time), self.tree.path(&path));
         }
         Ok(())
     }
 
-    /// Saves the history and reports the warnings. Returns the paths that were written.
-    pub(super) fn finish(mut self, report: &mut Report) -> Vec<PathBuf> {
+    /// Dates the files, saves the history and reports the warnings.
+    pub(super) fn finish(mut self, report: &mut Report) -> Fetched {
         self.warnings.iter().for_each(|(message, paths)| report.warn_about_each(paths, message));
-        self.times.finish(report);
+        let top = &self.destination.top;
+        let current = std::env::current_dir().unwrap_or_default();
+        for path in self.fetched.deleted.iter().map(|path| path.as_os_str().as_bytes()) {
+            self.tree.remove_empty_directories(path, |path| top.join(as_path(path)) == current);
+        }
+
+        let checkout = self.destination.checkout.filter(|_| !self.results.is_empty());
+        if let Err(error) = checkout.map_or(Ok(()), |checkout| self.date_edits(checkout)) {
+            report.record_failure(top, format_args!("cannot date your edits after the results: {error}"));
+        }
+        match self.dates.apply() {
+            Err(error) if checkout.is_some() => report.record_failure(top, error_message(&error)),
+            // Some file systems cannot set times, and the results keep those of their arrival.
+            _ => {}
+        }
 
         if let Some(file) = &self.destination.history {
             self.history.files.retain(|path, entry| {
-                let Ok(local) = self.wanted.top.join(as_path(path)).symlink_metadata() else { return false };
+                let Ok(local) = top.join(as_path(path)).symlink_metadata() else { return false };
                 // The entries that this fetch has added have no stamp yet.
                 entry.stamp.get_or_insert_with(|| FileStatSnapshot::of(&local));
                 true
@@ -260,7 +319,7 @@ impl<'a> Merger<'a> {
             // Without the history, the next fetch saves more files than it needs to.
             let _ = self.history.save(file, &SigningKey::default());
         }
-        self.written
+        self.fetched
     }
 }
 
@@ -293,17 +352,14 @@ fn unused_name(
     Ok(name)
 }
 
-/// Links or copies the file or symlink `from` to `path` in the private directory `backups`, replacing an earlier copy.
+/// Links or copies the file or symlink `from` to `path` in the private directory `backups`.
 fn save_copy(from: &Path, backups: &Path, path: &[u8]) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(backups)?;
-    // The directory's time tells when it expires.
-    File::open(backups)?.set_modified(SystemTime::now())?;
     if let Some(parent) = parent_of(path) {
         ProjectTree::new(backups).create_directory(parent, &|_| Err(io::ErrorKind::NotADirectory.into()))?;
     }
 
     let to = backups.join(as_path(path));
-    let _ = fs::remove_file(&to);
     match fs::read_link(from) {
         Ok(target) => std::os::unix::fs::symlink(target, to),
         Err(_) => fs::hard_link(from, &to).or_else(|_| fs::copy(from, &to).map(drop)),

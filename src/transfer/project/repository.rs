@@ -9,7 +9,8 @@ use std::process::{Command, Stdio};
 use remuda_daemon::escape;
 
 use super::files::ProjectTree;
-use super::index::{FileStatSnapshot, HashedFiles, TIMESTAMP_RESOLUTION};
+use super::index::{FileStatSnapshot, HashedFiles};
+use crate::dates::TIMESTAMP_RESOLUTION;
 use crate::{Report, as_path};
 
 /// Refreshes the git index of each repository, and warns if git cannot use one. Does nothing if git is not installed.

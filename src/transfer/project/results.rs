@@ -3,8 +3,8 @@
 //! A symlink that is requested by name, such as `bazel-bin`, is followed. One that the client sent stays a link if the
 //! client has or receives its target. Symlinks inside a directory are sent as links.
 //!
-//! The host keeps the results of a detached job only up to a size limit. They are sent smallest first, so that a core
-//! dump does not crowd out the reports, and files that do not fit are named in warnings.
+//! The host keeps a job's results only up to a size limit. They are sent smallest first, so that a core
+//! dump does not crowd out the reports, and files that do not fit are reported as failures.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -16,13 +16,12 @@ use std::sync::LazyLock;
 use std::time::SystemTime;
 
 use remuda_wire::agent::v1::project_part::Part;
-use remuda_wire::agent::v1::{ProjectDone, ProjectFile};
+use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd};
 
 use super::baseline::Baseline;
-use super::order::rank_times;
 use super::stream::SyncStreamWriter;
 use super::{ProjectLocation, files};
-use crate::{Report, limits, pattern, stage};
+use crate::{Report, dates, limits, pattern, stage};
 
 /// The maximum number of result files that are reported by name when they exceed the size limit. The rest are only
 /// counted.
@@ -30,7 +29,8 @@ const MAX_REPORTED_OVERSIZED_FILES: usize = 100;
 /// The maximum number of result files that are compressed as a test and still turn out to exceed the size limit. After
 /// that, files are judged by their uncompressed size alone.
 const MAX_FAILED_COMPRESSION_TRIALS: usize = 8;
-const OVER_LIMIT_MESSAGE: &str = "left out, because a detached job's results are limited to 8 times job_output_bytes";
+const OVER_LIMIT_MESSAGE: &str =
+    "left out, because the results that a host keeps are limited to 8 times job_output_bytes";
 
 /// Sends the files that match these paths and patterns. A pattern that matches nothing produces a warning, not a
 /// failure.
@@ -55,21 +55,21 @@ pub(crate) fn send_results(
     };
     paths.iter().for_each(|path| results.add_matches(Path::new(path)));
     let mut files = results.files;
-    let ranks = rank_times(&files.iter().map(|file| file.metadata.modified().ok()).collect::<Vec<_>>());
-    files.iter_mut().zip(ranks).for_each(|(file, rank)| file.entry.rank = rank);
+    let rank_of = dates::ranks(files.iter().map(|file| file.metadata.modified().ok()).collect());
+    files.iter_mut().for_each(|file| file.entry.rank = rank_of(&file.metadata.modified().ok()));
 
-    // Name the leftovers, so that a report from an earlier run is not mistaken for this job's.
-    let was_sent = |file: &ResultFile| !file.entry.hash.is_empty() && file.source == location.folder.join(&file.path);
-    let leftovers = files.iter().filter(|file| !was_sent(file) && file.entry.unchanged_since.is_some());
-    let leftovers = leftovers.map(|file| file.path.clone()).collect();
-    report.warn_about_each(&leftovers, "is left over from an earlier job; this job did not write it");
-    report.warn_about_each(&baseline.deleted_files(paths), "was deleted by the job, but is not deleted locally");
+    let mut to = SyncStreamWriter::new(to)?;
+    // A job that has produced nothing must have an empty stream.
+    let changes = baseline.changes(paths);
+    if !files.is_empty() || changes.iter().any(|change| matches!(change, Part::Deleted(_))) {
+        changes.into_iter().try_for_each(|change| to.add(change))?;
+    }
 
     if limit.is_some() {
         // Send the smallest files first, so that as many as possible fit within the limit.
         files.sort_by_key(|file| file.metadata.len());
     }
-    send_files(&files, limit.unwrap_or(u64::MAX), SyncStreamWriter::new(to)?, report)
+    send_files(&files, limit.unwrap_or(u64::MAX), to, report)
 }
 
 /// Returns `true` if a stream of results with this many bytes is too short to contain a file.
@@ -84,7 +84,7 @@ pub fn is_empty_results_stream(length: u64) -> bool {
 }
 
 /// Sends a job's result files and ends the stream. A file that would take the compressed stream beyond `limit` bytes is
-/// skipped with a warning.
+/// skipped and reported.
 fn send_files(
     files: &[ResultFile],
     limit: u64,
@@ -109,7 +109,7 @@ fn send_files(
             Err(error) if error.kind() == ErrorKind::FileTooLarge => {
                 left_out += 1;
                 if left_out <= MAX_REPORTED_OVERSIZED_FILES {
-                    report.warn(&file.path, format_args!("{size} bytes, {OVER_LIMIT_MESSAGE}"));
+                    report.record_failure(&file.path, format_args!("{size} bytes, {OVER_LIMIT_MESSAGE}"));
                 }
             }
             Err(error) => report.record_unreadable(&file.path, &error),
@@ -135,9 +135,18 @@ struct ResultFile {
 }
 
 impl ResultFile {
-    /// Sends the file. The outer error concerns the stream, and the inner one only this file.
+    /// Sends the file. The outer error concerns the stream, and the inner one only this file. Once the stream is longer
+    /// than `limit` bytes, the file is marked as incomplete and the inner error is `FileTooLarge`.
     fn send(&self, to: &mut SyncStreamWriter<impl Write>, limit: u64) -> io::Result<io::Result<()>> {
-        files::send(to, self.entry.clone(), &self.source, &self.metadata, limit, |_| ())
+        to.add(Part::File(self.entry.clone()))?;
+        let mut is_over_limit = false;
+        let read = files::read(&self.source, &self.metadata, |data| {
+            is_over_limit = to.compressed_bytes_written() > limit;
+            if is_over_limit { Err(ErrorKind::FileTooLarge.into()) } else { to.add(Part::Data(data)) }
+        });
+        let read = if is_over_limit { read.flatten() } else { read? };
+        to.add(Part::End(ProjectFileEnd { cut: read.is_err() }))?;
+        Ok(read)
     }
 
     /// Returns `true` if this file takes at most `max_bytes` bytes when compressed. A read error is ignored here, and
@@ -266,16 +275,12 @@ impl ResultLister<'_> {
         let is_resolved = metadata.is_file() && place.is_symlink();
         let source = if is_resolved { fs::canonicalize(place)? } else { place };
 
-        let sent_hash = self.baseline.sent_hash(path);
-        let unchanged_since = self.baseline.unchanged_since(path, &source, &metadata);
-        let built_at = self.baseline.earlier_build_time(&metadata).filter(|_| sent_hash.is_none());
         let entry = ProjectFile {
             path: path.as_os_str().as_bytes().to_vec(),
             mode,
-            hash: sent_hash.map(Vec::from).unwrap_or_default(),
-            unchanged_since: unchanged_since.map(Into::into),
-            older_than: built_at.and_then(|time| self.baseline.oldest_file_after(time)).unwrap_or_default().to_vec(),
-            rank: 0,
+            hash: self.baseline.sent_hash(path).map(Vec::from).unwrap_or_default(),
+            unchanged_since: self.baseline.unchanged_since(path, &metadata).map(Into::into),
+            ..ProjectFile::default()
         };
         self.files.push(ResultFile { path: path.to_owned(), source, metadata, entry });
         Ok(())

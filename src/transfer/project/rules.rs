@@ -5,8 +5,13 @@ use std::path::{Path, PathBuf};
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
+use super::files::read_if_regular;
+
+/// The size of the largest `.gitignore` that is read.
+const MAX_IGNORE_FILE_BYTES: u64 = 16 << 20;
+
 /// Parses an ignore file. Returns its patterns, and the line number and error of each invalid line.
-pub(super) fn parse_ignore_file(text: &str) -> (Gitignore, Vec<(usize, String)>) {
+fn parse_ignore_file(text: &str) -> (Gitignore, Vec<(usize, String)>) {
     let mut builder = GitignoreBuilder::new(".");
     let mut errors = Vec::new();
     for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
@@ -47,17 +52,17 @@ impl Rules {
         errors
     }
 
-    /// Returns `true` if any of the ignore files has a `!` pattern, which includes files that would otherwise be
-    /// ignored.
-    pub fn bring_any(&self) -> bool {
+    /// Returns `true` if any of the ignore files has a `!` pattern, so that an excluded directory may have files that
+    /// are not excluded.
+    pub fn has_exceptions(&self) -> bool {
         self.0.values().any(|patterns| patterns.num_whitelists() > 0)
     }
 
-    /// Returns `Some(true)` if the path is excluded, `Some(false)` if it is explicitly included, and `None` if no
-    /// pattern matches. A `!` pattern undoes only earlier exclusions, of the path that it matches or of its parents.
-    pub fn ignore(&self, path: &Path, is_directory: bool) -> Option<bool> {
+    /// Returns `true` if the path is excluded. A `!` pattern undoes only earlier exclusions, of the path that it matches
+    /// or of its parents.
+    pub fn excludes(&self, path: &Path, is_directory: bool) -> bool {
         if self.0.is_empty() {
-            return None;
+            return false;
         }
 
         let mut inclusion = None;
@@ -65,10 +70,10 @@ impl Rules {
             if !pattern.excludes {
                 inclusion = inclusion.max(Some(pattern));
             } else if inclusion < Some(pattern) {
-                return Some(true);
+                return true;
             }
         }
-        inclusion.map(|_| false)
+        false
     }
 
     /// Returns the last pattern that matches this exact path, in the nearest ignore file that has one.
@@ -78,5 +83,51 @@ impl Rules {
             let line = found.inner()?.from()?.to_str()?.parse().ok()?;
             Some(MatchedPattern { file_depth: directory.iter().count(), line, excludes: found.is_ignore() })
         })
+    }
+}
+
+/// The `.gitignore` files below a directory, which are read when they are first needed.
+#[derive(Debug)]
+pub struct GitRules {
+    top: PathBuf,
+    excludes: Gitignore,
+    files: HashMap<PathBuf, Gitignore>,
+}
+
+impl GitRules {
+    /// Creates the rules of the directory `top`. `excludes` has further patterns, which have the lowest precedence.
+    pub fn new(top: &Path, excludes: &str) -> Self {
+        Self { top: top.to_owned(), excludes: parse_ignore_file(excludes).0, files: HashMap::new() }
+    }
+
+    /// Returns the path of the user's global ignore file, which need not exist.
+    pub fn global_file() -> Option<PathBuf> {
+        ignore::gitignore::gitconfig_excludes_path()
+    }
+
+    /// Disregards the `.gitignore` of this directory.
+    pub(super) fn disable(&mut self, directory: &Path) {
+        self.files.insert(directory.to_owned(), Gitignore::empty());
+    }
+
+    /// Returns `true` if git would ignore this path or one of its parents.
+    pub fn ignores(&mut self, path: &Path, is_directory: bool) -> bool {
+        let mut parts = path.ancestors().filter(|part| !part.as_os_str().is_empty());
+        parts.any(|part| self.ignores_exactly(part, is_directory || part != path))
+    }
+
+    fn ignores_exactly(&mut self, path: &Path, is_directory: bool) -> bool {
+        for directory in path.ancestors().skip(1) {
+            // Like git, this does not follow a symlink and skips invalid lines.
+            let patterns = self.files.entry(directory.to_owned()).or_insert_with(|| {
+                let bytes = read_if_regular(&self.top.join(directory).join(".gitignore"), MAX_IGNORE_FILE_BYTES);
+                parse_ignore_file(&String::from_utf8_lossy(&bytes)).0
+            });
+            let found = patterns.matched(path.strip_prefix(directory).unwrap_or(path), is_directory);
+            if !found.is_none() {
+                return found.is_ignore();
+            }
+        }
+        self.excludes.matched(path, is_directory).is_ignore()
     }
 }

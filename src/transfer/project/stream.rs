@@ -3,13 +3,12 @@
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
-use prost::Message as _;
 use remuda_wire::agent::v1::ProjectPart;
 use remuda_wire::agent::v1::project_part::Part;
 
 use super::{PATH_MAX, protocol_error};
 use crate::limits;
-use crate::parts::PartReader;
+use crate::parts::{self, PartReader};
 
 /// The zstd compression level. This is zstd's default, which is faster than most disks and networks.
 const COMPRESSION_LEVEL: i32 = 3;
@@ -17,13 +16,12 @@ const COMPRESSION_LEVEL: i32 = 3;
 /// Encodes and compresses the messages of a project sync.
 pub(super) struct SyncStreamWriter<W: Write> {
     to: zstd::Encoder<'static, CountingWriter<BufWriter<W>>>,
-    bytes: Vec<u8>,
 }
 
 impl<W: Write> SyncStreamWriter<W> {
     pub(super) fn new(to: W) -> io::Result<Self> {
         let to = CountingWriter { inner: BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to), bytes: 0 };
-        Ok(Self { to: zstd::Encoder::new(to, COMPRESSION_LEVEL)?, bytes: Vec::new() })
+        Ok(Self { to: zstd::Encoder::new(to, COMPRESSION_LEVEL)? })
     }
 
     /// Returns the compressed size of the stream so far. Between flushes it lags by about one zstd block, 128 KiB.
@@ -36,9 +34,7 @@ impl<W: Write> SyncStreamWriter<W> {
     }
 
     pub(super) fn add(&mut self, part: Part) -> io::Result<()> {
-        self.bytes.clear();
-        ProjectPart { part: Some(part) }.encode_length_delimited(&mut self.bytes)?;
-        self.to.write_all(&self.bytes)
+        parts::write_message(&mut self.to, &ProjectPart { part: Some(part) })
     }
 
     /// Writes a message and flushes the stream, because the other side is waiting for it.

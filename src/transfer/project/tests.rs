@@ -13,12 +13,11 @@ use std::time::{Duration, SystemTime};
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use remuda_wire::agent::v1::project_part::Part;
-use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd, ProjectOutcome};
+use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectFileEnd, ProjectOrigin, ProjectOutcome};
 use tempfile::TempDir;
 
 use super::index::{FileHashIndex, FileStatSnapshot};
 use super::merge::{Action, Versions, decide};
-use super::order::{UNORDERED, advance_times};
 use super::stream::SyncStreamWriter;
 use super::*;
 use crate::{Report, stage};
@@ -66,35 +65,70 @@ impl SyncFixture {
         self.seen(side).into_iter().map(read).collect()
     }
 
-    fn sync_as(&self, id: &str, lease: u64) -> io::Result<Sent> {
+    fn snapshot(&self, id: &str) -> Snapshot {
         let source = Source {
             top: self.path("here"),
             paths: self.seen("here"),
             external: Default::default(),
-            list_committed: |_| Default::default(),
             id: id.into(),
             checkout: 1,
-            fetch_history: None,
             key: [7; 32],
             index: Some(self.path("index")),
             ignored: ProjectDone { git: true, ..ProjectDone::default() },
         };
-        let place = ProjectLocation {
-            folder: self.path("there"),
-            list: self.path("list"),
-            shared_sources: self.path("cache/sources"),
-            lease,
-        };
+        Snapshot::take(source, &mut Report::new(drop)).unwrap()
+    }
+
+    fn location(&self, lease: u64, origin: Option<ProjectOrigin>) -> ProjectLocation {
+        ProjectLocation { folder: self.path("there"), list: self.path("list"), lease, cache: String::new(), origin }
+    }
+
+    fn send(&self, snapshot: &Snapshot, place: ProjectLocation, results: &[&str]) -> io::Result<Sent> {
         let (asked, ask) = io::pipe()?;
         let (answered, answer) = io::pipe()?;
         let worker = std::thread::spawn(move || receive(&place, asked, answer, &mut Report::new(drop)));
-        let sent = send(source, (answered, ask), (&Progress::default(), |_| {}), &mut Report::new(drop));
-        worker.join().unwrap().and(sent)
+        let results = results.iter().map(|pattern| (*pattern).into()).collect();
+        let sent = send(snapshot, (results, false), (answered, ask), (&Progress::default(), |_| {}));
+        match (worker.join().unwrap(), sent) {
+            (_, Err(error)) if error.kind() == io::ErrorKind::Interrupted => Err(error),
+            (received, sent) => received.and(sent),
+        }
+    }
+
+    fn sync_as(&self, id: &str, lease: u64) -> io::Result<Sent> {
+        self.send(&self.snapshot(id), self.location(lease, None), &[])
+    }
+
+    /// Returns the location for the next lease, after a job that has ended by itself.
+    fn next_location(&self) -> ProjectLocation {
+        let lease = FileHashIndex::load(&self.path("list"), None).lease;
+        self.location(lease + 1, (lease > 0).then_some(ProjectOrigin { lease, has_shared_caches: false }))
     }
 
     /// Syncs under a new lease.
     fn sync(&self) -> Sent {
-        self.sync_as("shop", FileHashIndex::load(&self.path("list"), &[7; 32]).lease + 1).unwrap()
+        self.send(&self.snapshot("shop"), self.next_location(), &[]).unwrap()
+    }
+
+    fn write(&self, files: &[(&str, &str)]) {
+        for (path, text) in files {
+            let path = self.path(path);
+            fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, text)).unwrap();
+        }
+    }
+
+    fn destination(&self, requested: &str) -> Destination {
+        Destination {
+            top: self.path("here"),
+            paths: vec![requested.into()],
+            since: SystemTime::now(),
+            suffix: ".job".into(),
+            is_source: false,
+            checkout: None,
+            may_have_leftovers: false,
+            history: None,
+            backups: None,
+        }
     }
 
     /// Waits until the files written so far have reliable stamps, then syncs.
@@ -172,7 +206,7 @@ fn keeps_ignored_files_and_the_mtime_of_unchanged_files() {
         removed_directories: vec!["new".into()],
         kept: vec![".venv".into(), "a.o".into(), "target".into()],
     };
-    assert_eq!(pair.sync(), Sent { files: 3, changed: 1, removed: 0, bytes: 1, external_bytes: 0, outcome });
+    assert_eq!(pair.sync(), Sent { files: 3, changed: 1, bytes: 1, outcome, is_first: true, ..Sent::default() });
     assert_eq!(left.map(|path| pair.path("there").join(path).exists()), [true, true, true, true, false, false]);
     assert!(!pair.path("there/new").exists());
     assert!(times()[0] == before[0] && times()[1] > before[1]);
@@ -189,7 +223,7 @@ fn reverts_a_disguised_change_even_if_the_job_forges_the_index() {
         let time = file.metadata().unwrap().modified().unwrap();
         fs::write(&file, "exit 0").and_then(|()| File::open(&file)?.set_modified(time)).unwrap();
         if rewrites_list {
-            let mut list = FileHashIndex::load(&pair.path("list"), &[7; 32]);
+            let mut list = FileHashIndex::load(&pair.path("list"), None);
             list.files.get_mut(&b"check.sh"[..]).unwrap().stamp = Some(FileStatSnapshot::of(&file.metadata().unwrap()));
             list.save(&pair.path("list"), &[8; 32]).unwrap();
         }
@@ -220,9 +254,9 @@ fn job_cannot_suppress_the_next_sweep_by_forging_the_index() {
     let pair = SyncFixture::new();
     pair.sync_as("shop", 1).unwrap();
     fs::create_dir_all(pair.path("there/.git/hooks")).unwrap();
-    let list = FileHashIndex { lease: 2, ..FileHashIndex::load(&pair.path("list"), &[7; 32]) };
+    let list = FileHashIndex { lease: 2, ..FileHashIndex::load(&pair.path("list"), None) };
     list.save(&pair.path("list"), &[8; 32]).unwrap();
-    pair.sync_as("shop", 2).unwrap();
+    pair.send(&pair.snapshot("shop"), pair.location(2, Some(ProjectOrigin::default())), &[]).unwrap();
     assert!(!pair.path("there/.git").exists());
 }
 
@@ -249,10 +283,11 @@ fn worker_has_the_clients_order_of_modification_times() {
 
         for round in 0..6 {
             // The few distinct times produce ties, and one of them lies in the future.
-            for side in ["here", "here", "there"] {
+            for (number, side) in ["here", "here", "there"].into_iter().enumerate() {
                 let path = file(side, names.choose(&mut random).unwrap());
-                if random.random() {
-                    fs::write(&path, format!("{side} {round}")).unwrap();
+                if side == "there" || random.random() {
+                    // Versions of equal size would each wait for the next second.
+                    fs::write(&path, side.repeat(1 + 30 * round + 10 * number)).unwrap();
                 }
                 let seconds = *[1, 2, 3, 4_000_000_000].choose(&mut random).unwrap();
                 File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).unwrap();
@@ -260,7 +295,8 @@ fn worker_has_the_clients_order_of_modification_times() {
             let differs =
                 names.map(|name| fs::read(file("here", name)).unwrap() != fs::read(file("there", name)).unwrap());
             let before = times("there");
-            let began = SystemTime::now();
+            fs::write(pair.path("built"), "product").unwrap();
+            let began = pair.path("built").metadata().unwrap().modified().unwrap();
             pair.sync();
 
             let (here, there) = (times("here"), times("there"));
@@ -307,27 +343,91 @@ fn a_touched_file_becomes_newer_than_the_products_once() {
 }
 
 #[test]
-fn times_advance_no_further_than_their_order_requires() {
-    let at = |micros| SystemTime::UNIX_EPOCH + Duration::from_micros(micros);
-    let files = [(UNORDERED, 10, "a"), (UNORDERED, 20, "b"), (2, 5, "c"), (3, 50, "d"), (3, 30, "e"), (4, 90, "f")];
-    let advanced = advance_times(files.map(|(rank, time, name)| (rank, at(time), name)).into());
-    assert_eq!(advanced, [("c", at(21)), ("e", at(50))]);
+fn reuses_only_a_directory_that_can_be_vouched_for() {
+    type Change = fn(&SyncFixture, &mut ProjectOrigin) -> io::Result<()>;
+    let cases: [(Change, _); 9] = [
+        (|pair, _| fs::write(pair.path("here/new"), ""), None),
+        (|pair, _| fs::remove_file(pair.path("there/a")), None),
+        (|pair, _| fs::remove_file(pair.path("here/a")), Some("a was removed")),
+        (
+            |pair, _| fs::remove_file(pair.path("here/a")).and(fs::remove_file(pair.path("there/a"))),
+            Some("a was removed"),
+        ),
+        (|pair, _| fs::write(pair.path("here/.gitignore"), "*.o\na"), Some("a was removed")),
+        (
+            |pair, _| fs::remove_file(pair.path("here/link")).and(symlink("b", pair.path("here/link"))),
+            Some("link was relinked"),
+        ),
+        (
+            |_, origin| {
+                origin.lease = 0;
+                Ok(())
+            },
+            Some("did not end by itself"),
+        ),
+        (
+            |_, origin| {
+                origin.lease = 7;
+                Ok(())
+            },
+            Some("ran elsewhere"),
+        ),
+        (|pair, _| fs::remove_file(pair.path("0000000000000001.job")), Some("not known to be valid")),
+    ];
+    for (number, (change, expected)) in cases.into_iter().enumerate() {
+        let pair = SyncFixture::new();
+        pair.write(&[("here/.gitignore", "*.o"), ("here/a", "a")]);
+        symlink("a", pair.path("here/link")).unwrap();
+        pair.sync();
+        pair.write(&[("there/a.o", "")]);
+
+        let mut origin = ProjectOrigin { lease: 1, has_shared_caches: false };
+        change(&pair, &mut origin).unwrap();
+        let emptied = pair.send(&pair.snapshot("shop"), pair.location(2, Some(origin)), &[]).unwrap().emptied;
+        assert_eq!(pair.path("there/a.o").exists(), expected.is_none(), "case {number}: {emptied:?}");
+        assert!(emptied.unwrap_or_default().contains(expected.unwrap_or_default()), "case {number}");
+        assert_eq!(pair.content("there"), pair.content("here"), "case {number}");
+    }
 }
 
 #[test]
-fn a_blank_or_damaged_index_keeps_no_ignored_file() {
-    for is_blank in [false, true] {
+fn first_sync_deletes_earlier_results_inside_the_working_directory() {
+    let pair = SyncFixture::new();
+    pair.write(&[("here/.gitignore", "*.o\nbuild\n"), ("here/out/source", ""), ("outside/data", "")]);
+    symlink("build/db", pair.path("here/db")).and(symlink("../outside", pair.path("here/shared"))).unwrap();
+    pair.sync();
+    let left = ["there/out/a.o", "there/build/db", "there/build/cache", "there/b.o"];
+    pair.write(&left.map(|path| (path, "")));
+
+    pair.send(&pair.snapshot("shop"), pair.next_location(), &["out", "db", "shared", "shared/*"]).unwrap();
+    assert_eq!(left.map(|path| pair.path(path).exists()), [false, false, true, true]);
+    assert!(pair.path("outside/data").exists());
+    assert_eq!(pair.content("there"), pair.content("here"));
+}
+
+#[test]
+fn sends_the_state_of_the_snapshot_or_fails() {
+    for (is_copied, text, is_sent) in
+        [(false, "edited", false), (false, "first and more", true), (true, "edited", true)]
+    {
         let pair = SyncFixture::new();
-        fs::write(pair.path("here/secret"), "").unwrap();
-        pair.sync();
-        match is_blank {
-            true => FileHashIndex::default().save(&pair.path("list"), &[7; 32]).unwrap(),
-            false => fs::write(pair.path("list"), "damaged").unwrap(),
+        pair.write(&[("here/old", "first")]);
+        // A file whose hash is cached is not held in memory.
+        std::thread::sleep(Duration::from_millis(25));
+        pair.snapshot("shop");
+        pair.write(&[("here/recent", "first")]);
+        let snapshot = pair.snapshot("shop");
+        if is_copied {
+            snapshot.copy_files(&pair.path("outside"), &false.into());
         }
-        fs::remove_file(pair.path("index")).unwrap();
-        fs::write(pair.path("here/.gitignore"), "secret").unwrap();
-        pair.sync();
-        assert!(!pair.path("there/secret").exists());
+
+        pair.write(&[("here/old", text), ("here/recent", "edited"), ("here/later", "")]);
+        let sent = pair.send(&snapshot, pair.next_location(), &[]);
+        assert_eq!(sent.is_ok(), is_sent, "{text}: {sent:?}");
+        if is_sent {
+            let contents: Vec<_> = pair.content("there").into_values().map(|(_, contents)| contents).collect();
+            assert_eq!(contents, [b"first", b"first"]);
+        }
     }
 }
 
@@ -337,7 +437,7 @@ fn decides_what_to_do_with_a_fetched_file() {
     for (case, contents, facts, expected) in [
         ("new result", "-j--", "wrote", Action::Write),
         ("changed source", "sjs-", "wrote", Action::Write),
-        ("change in the tick of the sync", "sjs-", "failed", Action::Write),
+        ("change in the tick of the sync", "sjs-", "", Action::Write),
         ("same result", "-jj-", "wrote", Action::AlreadyPresent),
         ("source edited here", "ssl-", "edited", Action::Skip),
         ("source edited here and only touched there", "ssl-", "wrote edited", Action::Skip),
@@ -348,20 +448,13 @@ fn decides_what_to_do_with_a_fetched_file() {
         ("chmod there", "sss-", "wrote mode", Action::Write),
         ("chmod here", "sss-", "edited mode", Action::Skip),
         ("chmod here and a change there", "sjs-", "wrote edited mode", Action::Conflict),
-        ("local build", "-jl-", "wrote", Action::ReplaceUsersFile),
-        ("local build after a fetch", "-jlf", "wrote", Action::ReplaceUsersFile),
+        ("local build", "-jl-", "wrote", Action::Replace),
+        ("local build after a fetch", "-jlf", "wrote", Action::Replace),
         ("local build during the job", "-jl-", "wrote edited", Action::Conflict),
-        ("leftover", "-j--", "", Action::Write),
-        ("leftover and a local build", "-jlj", "", Action::ReplaceUsersFile),
-        ("leftover and a local build during the job", "-jl-", "edited", Action::Conflict),
-        ("leftover and another worker's result", "-jff", "", Action::ReplaceResult),
-        ("leftover after a failure", "-j--", "failed", Action::Skip),
-        ("leftover and a result after a failure", "-jff", "failed", Action::Skip),
-        ("report of a failure", "-jff", "wrote failed", Action::Write),
-        ("result that arrived during the job", "-jff", "wrote edited", Action::ReplaceResult),
+        ("result after an earlier one", "-jff", "wrote", Action::Write),
+        ("result that arrived during the job", "-jff", "wrote edited", Action::Replace),
         ("unchanged source, elsewhere", "ss--", "elsewhere", Action::Write),
-        ("unchanged source after a failure, elsewhere", "ss--", "elsewhere failed", Action::Skip),
-        ("another file of that name, elsewhere", "sjl-", "elsewhere wrote", Action::ReplaceUsersFile),
+        ("another file of that name, elsewhere", "sjl-", "elsewhere wrote", Action::Replace),
         ("edit during the job, elsewhere", "sjl-", "elsewhere wrote edited", Action::Conflict),
     ] {
         let hash =
@@ -375,9 +468,7 @@ fn decides_what_to_do_with_a_fetched_file() {
             job_touched: facts.contains("wrote"),
             user_touched: facts.contains("edited"),
         };
-        let kind = if facts.contains("elsewhere") { DestinationKind::Related } else { DestinationKind::Source };
-        let destination = Destination { kind, has_failed: facts.contains("failed"), ..Destination::default() };
-        assert_eq!(decide(&versions, &destination), expected, "{case}");
+        assert_eq!(decide(&versions, !facts.contains("elsewhere")), expected, "{case}");
     }
 }
 
@@ -395,14 +486,8 @@ fn fetched(pair: &SyncFixture, requested: &str, incoming: &[(&str, &str)]) -> Re
     drop(to);
     let lines = Arc::new(Mutex::new(Vec::new()));
     let collected = Arc::clone(&lines);
-    let wanted = Wanted {
-        top: pair.path("here"),
-        paths: vec![requested.into()],
-        since: SystemTime::now(),
-        suffix: ".job".into(),
-    };
     let mut report = Report::new(move |line| collected.lock().unwrap().push(line));
-    fetch(&wanted, &stream[..], &mut report).map_err(|error| error.to_string())?;
+    fetch(&pair.destination(requested), &stream[..], &mut report).map_err(|error| error.to_string())?;
     Ok(lines.lock().unwrap().clone())
 }
 
@@ -450,24 +535,17 @@ fn results_over_the_limit_are_counted_and_the_stream_stays_valid() {
         let content: Vec<u8> = (0..4000 + number).map(|_| random.random()).collect();
         fs::write(pair.path(&format!("there/{number:03}")), content).unwrap();
     }
-    let place = ProjectLocation {
-        folder: pair.path("there"),
-        list: pair.path("list"),
-        shared_sources: pair.path("cache/sources"),
-        lease: 1,
-    };
+    let place = pair.location(1, None);
     let lines = Arc::new(Mutex::new(Vec::new()));
     let collected = Arc::clone(&lines);
     let mut report = Report::new(move |line| collected.lock().unwrap().push(line));
     let mut stream = Vec::new();
     send_results(&place, SystemTime::UNIX_EPOCH, &["*".into()], Some(LIMIT as u64), &mut stream, &mut report).unwrap();
 
-    let wanted =
-        Wanted { top: pair.path("here"), paths: vec!["*".into()], since: SystemTime::now(), suffix: ".job".into() };
-    let fetched = fetch(&wanted, &stream[..], &mut report).unwrap();
+    let fetched = fetch(&pair.destination("*"), &stream[..], &mut report).unwrap().written;
     assert!((LIMIT - 5000..2 * LIMIT).contains(&stream.len()), "{}", stream.len());
     assert_eq!(fetched, (0..fetched.len()).map(|number| PathBuf::from(format!("{number:03}"))).collect::<Vec<_>>());
     let lines = lines.lock().unwrap();
-    assert_eq!((report.failures(), lines.len()), (0, 101));
+    assert_eq!((report.failures(), lines.len()), (100, 101));
     assert!(lines[100].starts_with(&format!("{} more files", 200 - fetched.len())), "{}", lines[100]);
 }

@@ -115,19 +115,16 @@ pub(super) fn validate_execute(request: &ExecuteRequest) -> Result<ExecutionRef<
         violations.push(("folder", "must be a path relative to the working directory, without `..`".to_owned()));
     }
 
-    if let Some(detach) = &request.detach {
-        if request.execution.is_some() || request.input {
-            violations.push((
-                "detach",
-                "is only allowed for the lease's main command, and not together with input".to_owned(),
-            ));
-        }
-        let is_result = |path: &Vec<u8>| path.is_empty() || is_below(path);
-        if !detach.results.iter().all(is_result)
-            || detach.results.iter().map(Vec::len).sum::<usize>() > limits::MAX_COMMAND_BYTES
+    if request.detach.is_some() && (request.execution.is_some() || request.input) {
+        violations
+            .push(("detach", "is only allowed for the lease's main command, and not together with input".to_owned()));
+    }
+    let detached_results = request.detach.as_ref().map_or(&[][..], |detach| &detach.results);
+    for (field, results) in [("detach.results", detached_results), ("results", &request.results)] {
+        if !results.iter().all(|path| path.is_empty() || is_below(path))
+            || results.iter().map(Vec::len).sum::<usize>() > limits::MAX_COMMAND_BYTES
         {
-            violations
-                .push(("detach.results", "must have paths relative to the working directory, without `..`".to_owned()));
+            violations.push((field, "must have paths relative to the working directory, without `..`".to_owned()));
         }
     }
 

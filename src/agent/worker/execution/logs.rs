@@ -53,7 +53,7 @@ impl Executions {
         let open = status.lease.filter(|open| open.epoch == proof.epoch);
         let is_over = open.is_none() && status.facts.seen > proof.epoch;
         let job_lease = lease.clone();
-        // Cleaning may still add the results of a detached job. A retired worker is not cleaned again.
+        // Cleaning may still add the results of a job. A retired worker is not cleaned again.
         let may_be_cleaned = status.facts.retired.is_none();
         let (awaits_results, job) = run_blocking_io(move || {
             let awaits_results =
@@ -93,7 +93,15 @@ impl OutputService for Executions {
         let usage = job.as_ref().and_then(|job| usage_to_proto(job.usage));
         let image = job.as_ref().and_then(|job| job.image.clone()).unwrap_or_default();
         let commands = job.into_iter().flat_map(|job| job.commands).map(command_to_proto).collect();
-        Ok(Response::new(ListCommandsResponse { commands, over, usage, image, supports_timeout: true }))
+        let discards_output = !self.host.archives_job_output();
+        Ok(Response::new(ListCommandsResponse {
+            commands,
+            over,
+            usage,
+            image,
+            supports_timeout: true,
+            discards_output,
+        }))
     }
 
     #[tracing::instrument(name = "request", level = "error", skip_all, fields(call = "ReadOutput", worker, job))]
@@ -183,7 +191,7 @@ fn read_next_output(
 /// may not be archived yet. It then counts as read only if no further command or result files will follow.
 fn mark_read(execution: &LeasePaths, delay: Duration) {
     let host = execution.roots().host();
-    let is_final = DetachedJob::read(&execution.execution(None))
+    let is_final = DetachedJob::read_any(&execution.execution(None))
         .is_some_and(|job| execution.execution_id() == (!job.results.is_empty()).then_some(RESULTS_EXECUTION_ID));
     host.archive().mark_output_read(execution.epoch(), delay, is_final && host.archives_job_output());
 }
@@ -214,7 +222,7 @@ fn usage_to_proto(usage: Usage) -> Option<JobUsage> {
     })
 }
 
-fn output_not_kept_error(archives_output: bool) -> Status {
+pub(super) fn output_not_kept_error(archives_output: bool) -> Status {
     let message = match archives_output {
         true => "the job ran no such command, or its output was deleted to make room for later jobs",
         false => {

@@ -18,8 +18,9 @@ use super::{
     Executions, check, detached, entered, grant, job_lost, limits, refusal, root, terminal_size_from_proto, visits,
 };
 use crate::host::LeasePaths;
+use crate::os::record;
 use crate::processes::spawn_blocking_in_span;
-use crate::supervisor::commands::DetachedJob;
+use crate::supervisor::commands::{DetachedJob, UNFETCHED_RESULTS_FILE};
 use crate::supervisor::{HelperWork, JobSpec, StartError, StartOutcome, TimeLimit, executions};
 use crate::transfer::Task;
 use crate::worker::state::{JobFact, JobVerdict};
@@ -89,6 +90,11 @@ impl Executions {
             return Err(refusal::agent_stopping_error());
         }
 
+        if request.detach.as_ref().is_some_and(|detach| !detach.results.is_empty()) && !self.host.archives_job_output()
+        {
+            return Err(super::logs::output_not_kept_error(false));
+        }
+
         let execution_ref = ExecutionRef { proof: &proof, id: id.as_deref() };
         let (handle, assigned, AuthorizedExecution { execution: lease, visit }) =
             self.authorize_active_lease(execution_ref).await?;
@@ -123,11 +129,13 @@ impl Executions {
         }
         failpoint::hit("agent.job.after_admitted");
 
-        if let Some(detach) = request.detach.clone() {
-            let detached_job =
-                DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results: detach.results };
-            self.adopt_detached_job(&lease, detached_job).map_err(|error| internal_error(&error))?;
-        }
+        let job = |results| DetachedJob { job: assigned.job_id.clone(), secret: proof.secret.clone(), results };
+        let recorded = match request.detach.clone() {
+            Some(detach) => self.adopt_detached_job(&lease, job(detach.results)),
+            None if request.results.is_empty() || visit.is_some() => Ok(()),
+            None => record::write_unsynced(&lease.folder().join(UNFETCHED_RESULTS_FILE), &job(request.results.clone())),
+        };
+        recorded.map_err(|error| internal_error(&error))?;
 
         let (command, helper) = arguments_and_helper_task(&request);
         let root = assigned.root.filter(|_| !supervisor::has_prepared_execution(&lease).unwrap_or(false));

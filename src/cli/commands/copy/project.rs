@@ -5,7 +5,6 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,11 +13,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use remuda_client::execution::Execution;
 use remuda_client::{CallOptions, Client, Lease, LeaseKey};
-use remuda_transfer::project::{self, Destination, Progress, Sent, Wanted, is_in_git_directory};
-use remuda_transfer::{Report, shown};
+use remuda_transfer::project::{self, Destination, Fetched, Progress, Sent, Snapshot};
+use remuda_transfer::{as_path, shown};
 use remuda_wire::agent::v1::file_copy::Direction;
-use remuda_wire::agent::v1::{ExitStatus, FileCopy, ProjectOutcome, ReceivedProject, SentResults};
-use remuda_wire::v1::{GetPoolRequest, Job};
+use remuda_wire::agent::v1::{ExitStatus, FileCopy, ReceivedProject, SentResults};
+use remuda_wire::v1::GetPoolRequest;
 use tokio::sync::mpsc;
 
 use super::chunks::ChunkReader;
@@ -27,14 +26,13 @@ use super::errors::CopyErrors;
 use super::upload::{Exchange, Upload, exchange_project};
 use super::{CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, read_remote_output, spawn_copy_thread};
 use crate::args::GitArgs;
-use crate::commands::remote::JOB_KEY_LABEL;
+use crate::commands::exec::remove_remote_output;
 use crate::commands::remote::exit_status::shell_status;
-use crate::commands::remote::lease_terms::fetch_job;
 use crate::error::Failure;
 use crate::output::formatting::{self, format_size};
 use crate::output::streams::print_note;
 use crate::output::terminal::{self, StatusLine};
-use crate::project::{Listing, Project, Snapshot, list_committed, resolve_fetch_path};
+use crate::project::{Listing, Project, resolve_fetch_path};
 use crate::signals::TerminationSignals;
 
 mod limits {
@@ -45,8 +43,8 @@ mod limits {
     pub(super) const LARGE_UPLOAD_BYTES: u64 = 500_000_000;
     /// The maximum number of files or directories listed in one message.
     pub(super) const MAX_LISTED_PATHS: usize = 4;
-    /// The age at which the file list is rebuilt, because the user may keep editing while the job waits for a worker.
-    pub(super) const MAX_FILE_LIST_AGE: Duration = Duration::from_secs(1);
+    /// The duration of a complete upload above which the user is told that the pool has no caches.
+    pub(super) const SLOW_UPLOAD_TIME: Duration = Duration::from_secs(1);
     /// The interval at which upload progress is refreshed.
     pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 }
@@ -55,40 +53,22 @@ mod limits {
 #[derive(Debug)]
 pub(crate) struct JobFiles {
     project: Option<Project>,
-    /// The project's file versions and files, and the time at which they were listed.
-    listed: Option<(Snapshot, Listing, Instant)>,
+    /// The project's files, until they have been uploaded.
+    listing: Option<Listing>,
     /// The completed upload, or `None` if there was none.
-    uploaded: Option<UploadSummary>,
+    uploaded: Option<(Arc<Snapshot>, Sent)>,
     results: Vec<PathBuf>,
     began: SystemTime,
     /// Whether the job starts without caches.
     pub(crate) no_cache: bool,
-    /// Which jobs see the project's build products.
-    pub(crate) sharing: Sharing,
-}
-
-/// Describes which jobs see the build products of a project.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sharing {
-    /// The job key was derived from the project, so only later jobs of the same checkout see them.
-    Checkout,
-    /// The user chose the job key, so all of its jobs see them.
-    JobKey,
-    /// Another command acquired the lease. It has either uploaded the project already, or chosen the job key.
-    HeldLease,
-}
-
-/// The details of an upload that are needed to print notes after the command has ended.
-#[derive(Debug)]
-struct UploadSummary {
-    /// The project's ID, and the key that signs the list of uploaded files that is kept on the worker.
-    identity: (Vec<u8>, [u8; 32]),
-    outcome: ProjectOutcome,
+    /// Whether this command has derived the job key from the project, so that the build products belong to its checkout.
+    /// Otherwise, all jobs with the key share them.
+    pub(crate) has_derived_key: bool,
 }
 
 impl JobFiles {
-    /// Finds and lists the project and validates the `--fetch` paths, so that local errors surface before a worker is
-    /// leased.
+    /// Takes a snapshot of the project and validates the `--fetch` paths, so that local errors surface before a worker
+    /// is leased.
     pub(crate) fn new(directory: Option<&Path>, git: &GitArgs, fetch: &[PathBuf]) -> Result<Self, Failure> {
         let began = SystemTime::now();
         let mut project = directory.map(Project::find).transpose()?;
@@ -97,9 +77,9 @@ impl JobFiles {
         }
         let within = project.as_ref().map_or("", |project| &project.work_dir);
         let results = fetch.iter().map(|typed| resolve_fetch_path(within, typed)).collect::<Result<_, _>>()?;
-        let listed = project.as_ref().map(Project::list_files).transpose()?;
-        let listed = listed.map(|listing| (Snapshot::take(&listing.source), listing, Instant::now()));
-        Ok(Self { project, listed, uploaded: None, results, began, no_cache: false, sharing: Sharing::HeldLease })
+        let mut listing = project.as_ref().map(Project::list_files).transpose()?;
+        listing.iter_mut().for_each(Listing::start_copying);
+        Ok(Self { project, listing, uploaded: None, results, began, no_cache: false, has_derived_key: false })
     }
 
     pub(crate) fn project(&self) -> Option<&Project> {
@@ -116,12 +96,21 @@ impl JobFiles {
         self.results.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect()
     }
 
-    /// Records where the results of a detached job belong, if it has any.
-    pub(crate) fn save_destination(&self, key: &LeaseKey) {
-        if !self.results.is_empty()
+    /// Records where a lease's results belong, and when its project was first read.
+    fn save_destination(&self, key: &LeaseKey) {
+        let is_first = self.uploaded.as_ref().is_none_or(|(_, sent)| sent.is_first);
+        if is_first
             && let Err(failure) = ResultDirectory::of_command(self.project(), self.began).save(key)
+            && !self.results.is_empty()
         {
             print_note(format_args!("warning: cannot record where the results belong: {}", failure.message()));
+        }
+    }
+
+    /// Prepares for a later `remuda fetch` of a job without a project. An upload does so itself.
+    pub(crate) fn expect_later_fetch(&self, key: &LeaseKey) {
+        if self.project.is_none() && !self.results.is_empty() {
+            self.save_destination(key);
         }
     }
 
@@ -132,46 +121,17 @@ impl JobFiles {
         lease: &Lease,
         signals: &mut TerminationSignals,
     ) -> Result<Option<String>, Failure> {
-        let (Some(project), Some((snapshot, mut listing, listed))) = (&self.project, self.listed.take()) else {
-            return Ok(None);
-        };
-        project.require_directory()?;
-        if listed.elapsed() > limits::MAX_FILE_LIST_AGE {
-            self.began = SystemTime::now();
-            listing = tokio::task::block_in_place(|| project.list_files())?;
-            let changed = tokio::task::block_in_place(|| snapshot.changed_paths(&listing.source));
-            if !changed.is_empty() {
-                print_note(format_args!(
-                    "warning: {} changed while the job waited; it gets the files as they are now",
-                    format_paths(&changed, "")
-                ));
-            }
-        }
-
-        let mut source = listing.source;
-        if self.shares_with_other_clones(project, client, lease).await {
-            // Keeping the order in which git wrote the files would rebuild all that follow the first changed one.
-            source.list_committed = list_committed;
-            if project.creation_time().is_none() {
-                // This clone looks like the last one at its path, so all of its files would count as touched.
-                source.checkout = 0;
-            }
-        }
-        if self.sharing == Sharing::HeldLease {
-            ResultDirectory::save_upload(self.began, lease.key());
-        }
-        let identity = (source.id.clone(), source.key);
-        // The user may be sending the real `.git` through `.remudaignore`.
-        let lacks_git = project.is_repository && !source.paths.iter().any(|path| is_in_git_directory(path));
+        let (Some(project), Some(listing)) = (&self.project, self.listing.take()) else { return Ok(None) };
+        listing.stop_copying();
 
         let began = Instant::now();
         let progress = Arc::new(Progress::default());
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
-        let checkout = if self.sharing == Sharing::Checkout { project.checkout_id() } else { 0 };
-        let mut upload = Upload::new(checkout);
+        let checkout = if self.has_derived_key { project.checkout_id() } else { 0 };
+        let mut upload = Upload::new(&listing, checkout, self.results());
         let sent = loop {
             let attempt = async |execution: &Execution, _| {
-                upload.attempt(execution, source.clone(), Arc::clone(&progress), warn_if_upload_is_large).await
+                upload.attempt(execution, Arc::clone(&progress), warn_if_upload_is_large).await
             };
             let attempt = tokio::select! {
                 attempt = copy.run(attempt) => attempt?,
@@ -183,43 +143,35 @@ impl JobFiles {
         };
         let took = began.elapsed();
 
-        let is_slow = sent.changed == sent.files && took > limits::MAX_FILE_LIST_AGE && terminal::stderr_is_terminal();
+        let is_slow = sent.changed == sent.files && took > limits::SLOW_UPLOAD_TIME && terminal::stderr_is_terminal();
         if is_slow && caching_is_disabled(client, lease).await {
             print_note("remuda: all files are uploaded for every lease, because the pool's cache_bytes is not set");
+        }
+
+        if let Some(reason) = &sent.emptied {
+            print_note(format_args!("remuda: the job starts in an empty directory, because {reason}"));
         }
 
         let mut summary = format_upload_summary(&sent, took);
         if project.sends_git {
             summary += &format!(", with .git ({} sent)", format_size(sent.external_bytes));
-        } else if lacks_git {
+        } else if project.is_repository && !listing.snapshot.has_git() {
             summary += ", without .git (see --git)";
         }
         if !sent.outcome.removed_directories.is_empty() {
             summary += &format!("; deleted {} (not ignored)", format_paths(&sent.outcome.removed_directories, "/"));
         }
 
-        self.uploaded = Some(UploadSummary { identity, outcome: sent.outcome });
+        self.uploaded = Some((Arc::clone(&listing.snapshot), sent));
+        self.save_destination(lease.key());
         Ok(Some(summary))
-    }
-
-    /// Returns `true` if the project is a new clone whose job key lets it reuse the builds of other clones.
-    async fn shares_with_other_clones(&self, project: &Project, client: &Client, lease: &Lease) -> bool {
-        match self.sharing {
-            Sharing::Checkout => false,
-            Sharing::JobKey => project.is_new_clone(),
-            Sharing::HeldLease => {
-                let has_chosen_key =
-                    |job: Job| job.job_labels.get(JOB_KEY_LABEL).is_some_and(|key| *key != project.key);
-                project.is_new_clone() && fetch_job(client, lease.key()).await.is_some_and(has_chosen_key)
-            }
-        }
     }
 
     /// Lists the cached files that a failed job reused from earlier jobs, and suggests `--no-cache`. Prints nothing if
     /// there are none or stderr is not a terminal.
     pub(crate) fn print_cache_hint(&self, lease: &Lease) {
-        if let Some(uploaded) = self.uploaded.as_ref().filter(|uploaded| !uploaded.outcome.kept.is_empty()) {
-            let kept = format_paths(&uploaded.outcome.kept, "");
+        if let Some((_, sent)) = self.uploaded.as_ref().filter(|(_, sent)| !sent.outcome.kept.is_empty()) {
+            let kept = format_paths(&sent.outcome.kept, "");
             print_progress(lease, &format!("the job reused {kept} from an earlier job; --no-cache starts afresh"));
         }
     }
@@ -232,12 +184,13 @@ impl JobFiles {
         lease: &Lease,
         signals: &mut TerminationSignals,
     ) -> Result<(), Failure> {
-        let Some(uploaded) = self.uploaded.as_ref().filter(|_| terminal::stderr_is_terminal()) else { return Ok(()) };
+        let Some((snapshot, _)) = self.uploaded.as_ref().filter(|_| terminal::stderr_is_terminal()) else {
+            return Ok(());
+        };
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
-        let identity = uploaded.identity.clone();
-        let fetched = self.results.clone();
+        let (snapshot, fetched) = (Arc::clone(snapshot), self.results.clone());
         let listed = copy.run(async |execution, _| {
-            let list = move |streams, _: &mut Report| project::list_modified(identity, &fetched, streams);
+            let list = move |streams| project::list_modified(&snapshot, &fetched, streams);
             exchange_project(execution, ReceivedProject::default(), list).await
         });
         match listed.await {
@@ -269,22 +222,28 @@ impl JobFiles {
             return Ok(());
         }
 
-        let mut directory = ResultDirectory::of_command(self.project(), self.began);
-        if self.project.is_none() {
-            directory = directory.after_earlier_upload(lease.key());
-        }
-        let wanted = directory.prepare_fetch(lease.key(), self.results.clone(), shell_status(exit) != 0);
+        let is_first = self.uploaded.as_ref().is_some_and(|(_, sent)| sent.is_first);
+        let directory = ResultDirectory::of_command(self.project(), self.began);
+        let directory = if is_first { directory } else { directory.after_earlier_upload(lease.key()) };
+        let destination =
+            Destination { may_have_leftovers: !is_first, ..directory.prepare_fetch(lease.key(), self.results.clone()) };
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };
-        let fetched = copy.run(async |execution, busy| download_results(execution, wanted, busy).await).await?;
+        let fetched = copy.run(async |execution, busy| download_results(execution, destination, busy).await).await?;
 
-        let names = fetched.iter().map(|path| shown(path.strip_prefix(self.work_dir()).unwrap_or(path)));
-        if !fetched.is_empty() {
-            print_progress(
-                lease,
-                &format!("{} fetched", formatting::join_names_with_limit(names, limits::MAX_LISTED_PATHS)),
-            );
+        if !fetched.written.is_empty() {
+            let names = fetched.written.iter().map(|path| shown(path.strip_prefix(self.work_dir()).unwrap_or(path)));
+            let names = formatting::join_names_with_limit(names, limits::MAX_LISTED_PATHS);
+            print_progress(lease, &format!("{names} fetched"));
         }
         Ok(())
+    }
+
+    /// Tells the agent that it need not keep the job's results. If that fails, they only take up space.
+    pub(crate) async fn release_results(&self, client: &Client, lease: &Lease) {
+        if let (false, Ok(results)) = (self.results.is_empty(), client.execution_with_id(lease.key(), "remuda-results"))
+        {
+            remove_remote_output(&results).await;
+        }
     }
 }
 
@@ -307,7 +266,7 @@ async fn caching_is_disabled(client: &Client, lease: &Lease) -> bool {
 
 /// Formats the first few of the paths that a worker has reported, each followed by `suffix`.
 fn format_paths(paths: &[Vec<u8>], suffix: &str) -> String {
-    let names = paths.iter().map(|path| shown(Path::new(OsStr::from_bytes(path))) + suffix);
+    let names = paths.iter().map(|path| shown(as_path(path)) + suffix);
     formatting::join_names_with_limit(names, limits::MAX_LISTED_PATHS)
 }
 
@@ -358,18 +317,18 @@ fn warn_if_upload_is_large(files: &mut dyn Iterator<Item = (&[u8], u64)>) {
     }
 }
 
-/// Downloads the files requested with `--fetch` and returns the paths written.
+/// Downloads the files requested with `--fetch` and returns the local changes.
 async fn download_results(
     execution: &Execution,
-    (wanted, destination): (Wanted, Destination),
+    destination: Destination,
     busy: mpsc::Sender<()>,
-) -> Result<Vec<PathBuf>, Failure> {
-    let paths = wanted.paths.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect();
+) -> Result<Fetched, Failure> {
+    let paths = destination.paths.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect();
     execution.copy(FileCopy { direction: Some(Direction::Results(SentResults { paths })) }).await?;
     let errors = CopyErrors::default();
     let (chunks, arrived) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
     let writing = spawn_copy_thread(Some(busy), &errors, move |report| {
-        project::fetch_into(&wanted, &destination, ChunkReader::new(arrived), report)
+        project::fetch(&destination, ChunkReader::new(arrived), report)
     });
     let is_sent = read_remote_output(execution, &errors, async move |data| chunks.send(data).await.is_ok()).await;
     let written = join_copy_thread(writing).await;

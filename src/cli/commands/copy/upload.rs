@@ -8,8 +8,7 @@ use std::sync::atomic::Ordering;
 
 use remuda_client::execution::Execution;
 use remuda_client::{Client, Lease};
-use remuda_transfer::Report;
-use remuda_transfer::project::{self, Progress, Sent, Source};
+use remuda_transfer::project::{self, Progress, Sent, Snapshot};
 use remuda_wire::agent::v1::file_copy::Direction;
 use remuda_wire::agent::v1::{FileCopy, ReceivedProject};
 use tokio::sync::mpsc;
@@ -22,6 +21,7 @@ use super::{
 use crate::error::Failure;
 use crate::output::formatting::short_name;
 use crate::output::streams::print_note;
+use crate::project::Listing;
 
 /// A callback that receives the path and size of each file about to be uploaded.
 type UploadPlanCallback = fn(&mut dyn Iterator<Item = (&[u8], u64)>);
@@ -35,27 +35,30 @@ pub(super) enum Exchange<T> {
 
 /// The attempts to upload one project.
 pub(super) struct Upload {
+    snapshot: Arc<Snapshot>,
     checkout: u64,
+    results: Vec<Vec<u8>>,
     first_failure: Option<Failure>,
 }
 
 impl Upload {
-    /// Prepares an upload. `checkout` selects the cached project, and is 0 for the one that a job key shares.
-    pub(super) fn new(checkout: u64) -> Self {
-        Self { checkout, first_failure: None }
+    /// Prepares an upload. `checkout` selects the cached project, and is 0 for the one that a job key shares. `results`
+    /// has the patterns that will be fetched.
+    pub(super) fn new(listing: &Listing, checkout: u64, results: Vec<Vec<u8>>) -> Self {
+        Self { snapshot: Arc::clone(&listing.snapshot), checkout, results, first_failure: None }
     }
 
     /// Sends the project once. Each attempt needs a new execution.
     pub(super) async fn attempt(
         &self,
         execution: &Execution,
-        source: Source,
         progress: Arc<Progress>,
         planned: UploadPlanCallback,
     ) -> Result<Exchange<Sent>, Failure> {
         progress.sent.store(0, Ordering::Relaxed);
         let request = ReceivedProject { checkout: self.checkout, discard_cached: self.first_failure.is_some() };
-        let send = move |streams, report: &mut Report| project::send(source, streams, (&progress, planned), report);
+        let (snapshot, options) = (Arc::clone(&self.snapshot), (self.results.clone(), self.checkout == 0));
+        let send = move |streams| project::send(&snapshot, options, streams, (&progress, planned));
         exchange_project(execution, request, send).await
     }
 
@@ -69,7 +72,7 @@ impl Upload {
                     short_name(lease.worker().as_str()),
                     failure.message()
                 ));
-                Ok(Some(sent))
+                Ok(Some(Sent { emptied: None, ..sent }))
             }
             (Exchange::Failed(failure), None) => {
                 self.first_failure = Some(failure);
@@ -81,11 +84,11 @@ impl Upload {
 }
 
 /// Uploads files as a project without showing progress. The caller must handle signals and the end of the lease.
-pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source) -> Result<(), Failure> {
-    let mut upload = Upload::new(0);
+pub(crate) async fn send_project(client: &Client, lease: &Lease, listing: Listing) -> Result<(), Failure> {
+    let mut upload = Upload::new(&listing, 0, Vec::new());
     loop {
         let execution = client.execution_with_id(lease.key(), new_execution_id("cp"))?;
-        let attempt = upload.attempt(&execution, source.clone(), Arc::default(), |_| ()).await?;
+        let attempt = upload.attempt(&execution, Arc::default(), |_| ()).await?;
         if upload.conclude(attempt, lease)?.is_some() {
             return Ok(());
         }
@@ -97,16 +100,15 @@ pub(crate) async fn send_project(client: &Client, lease: &Lease, source: Source)
 pub(super) async fn exchange_project<T: Send + 'static>(
     execution: &Execution,
     request: ReceivedProject,
-    exchange: impl FnOnce((ChunkReader, ChunkWriter), &mut Report) -> std::io::Result<T> + Send + 'static,
+    exchange: impl FnOnce((ChunkReader, ChunkWriter)) -> std::io::Result<T> + Send + 'static,
 ) -> Result<Exchange<T>, Failure> {
     execution.copy(FileCopy { direction: Some(Direction::Project(request)) }).await?;
 
     let errors = CopyErrors::default();
     let (chunks, read) = mpsc::channel(1);
     let (answers, answered) = mpsc::channel(MAX_CHUNKS_IN_FLIGHT);
-    let sending = spawn_copy_thread(None, &errors, move |report| {
-        exchange((ChunkReader::new(answered), ChunkWriter(chunks)), report)
-    });
+    let sending =
+        spawn_copy_thread(None, &errors, move |_| exchange((ChunkReader::new(answered), ChunkWriter(chunks))));
     let received = read_remote_output(execution, &errors, async move |data| {
         // If the thread stops accepting data, it has either finished or failed.
         let _ = answers.send(data).await;

@@ -42,7 +42,7 @@ pub(crate) struct LeaseTerms {
     client: Client,
     pool: String,
     began: Instant,
-    /// The lease of a job whose `--fetch` files are lost if it ends now.
+    /// The lease of a job whose `--fetch` files have not been fetched yet.
     pub(crate) unfetched_job: Option<LeaseKey>,
 }
 
@@ -136,28 +136,20 @@ impl LeaseTerms {
         std::future::pending().await
     }
 
-    /// Appends a note about `lease.max` to the message `why` if the lease has lasted that long. If it has expired
-    /// earlier and taken the job's results with it, recommends `--detach` instead.
-    async fn append_expiry_note(&self, why: String) -> String {
-        match self.max_lease_duration().await {
-            Some(max) if self.began.elapsed() + limits::CLOCK_SKEW_TOLERANCE >= max => {
-                let max = humantime::format_duration(max);
-                format!(
-                    "{why}. A lease of {} lasts {max} at most, however often it is renewed: see the pool's lease.max",
-                    self.pool
-                )
-            }
-            _ if self.has_lost_results_by_expiry().await => format!(
-                "{why}. The job's files were not fetched. Use --detach to keep them even if this machine sleeps or \
-                 goes offline"
-            ),
-            _ => why,
+    /// Appends a note about `lease.max` to the message `why` if the lease has lasted that long, and says how to get the
+    /// job's results.
+    async fn append_expiry_note(&self, mut why: String) -> String {
+        let max = self.max_lease_duration().await;
+        if let Some(max) = max.filter(|max| self.began.elapsed() + limits::CLOCK_SKEW_TOLERANCE >= *max) {
+            let (pool, max) = (&self.pool, humantime::format_duration(max));
+            why += &format!(
+                ". A lease of {pool} lasts {max} at most, however often it is renewed: see the pool's lease.max"
+            );
         }
-    }
-
-    async fn has_lost_results_by_expiry(&self) -> bool {
-        let Some(key) = &self.unfetched_job else { return false };
-        fetch_job(&self.client, key).await.is_some_and(|job| job.state() == State::Expired)
+        if let Some(key) = &self.unfetched_job {
+            why += &format!(". The job's files were not fetched: try `remuda fetch {}`", key.job);
+        }
+        why
     }
 
     async fn max_lease_duration(&self) -> Option<Duration> {

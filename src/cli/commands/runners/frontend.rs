@@ -67,5 +67,5 @@ impl Frontend for CliFrontend {
 pub(super) async fn upload_software(client: &Client, lease: &Lease, files: SoftwareFiles) -> Result<(), Failure> {
     let project = Project::from_entries(files.top, files.entries);
     let listed = tokio::task::spawn_blocking(move || project.list_files()).await;
-    send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??.source).await
+    send_project(client, lease, listed.map_err(|error| Failure::other(error.to_string()))??).await
 }

@@ -9,6 +9,7 @@ import os
 import shutil
 import stat
 import tempfile
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -31,6 +32,10 @@ VARINT_CONTINUATION = 0x80
 # The longest chain of symlinks that is followed, which is the same as in Linux.
 MAX_SYMLINK_DEPTH = 40
 NANOSECONDS_PER_SECOND = 10**9
+# The nanoseconds between the times of two successive files.
+TIME_STEP = 1000
+# The resolution of the kernel's file timestamps, in seconds.
+TIMESTAMP_RESOLUTION = 0.01
 
 
 class Report:
@@ -250,6 +255,8 @@ class Receiver:
         self._top_level_entries: list[tuple[Path, str]] = []
         # Entries that could not be created. Their content and children are skipped.
         self._skipped: set[Path] = set()
+        # The regular files in the staging directory, by their modification times on the worker.
+        self._files_by_time: dict[int, list[Path]] = {}
 
     def receive(self) -> None:
         """Receive the copy. If the stream is invalid or truncated, the target is unchanged, unless it is a pipe or device."""
@@ -265,6 +272,7 @@ class Receiver:
         staging = self._make_staging_directory(parent)
         try:
             self._unpack(staging)
+            self._date_files(staging)
             self._move_into_place()
         finally:
             _remove_staging_directory(staging)
@@ -337,8 +345,9 @@ class Receiver:
                     if file:
                         file.truncate(part.end.size)
                         file.close()
+                        self._files_by_time.setdefault(entry.modified.ToNanoseconds(), []).append(current)
                     if current not in self._skipped and os.path.lexists(current):
-                        _apply_metadata(current, entry)
+                        _apply_mode(current, entry)
                     if part.end.cut:
                         current.unlink(missing_ok=True)
                     current = current.parent
@@ -346,6 +355,19 @@ class Receiver:
             for _, file in opened:
                 if file:
                     file.close()
+
+    def _date_files(self, staging: Path) -> None:
+        """Give the files the present time in the worker's order, so that they are newer than earlier products."""
+        with suppress(OSError):
+            os.utime(staging)
+        now = staging.stat().st_mtime_ns
+        for rank, (_, paths) in enumerate(sorted(self._files_by_time.items()), start=1):
+            for path in paths:
+                # If the file system cannot set times, a file keeps that of its arrival.
+                with suppress(OSError):
+                    os.utime(path, ns=(now, now + rank * TIME_STEP))
+        # Wait for the file system's clock to advance, so that later writes are newer than these files.
+        time.sleep(TIMESTAMP_RESOLUTION)
 
     def _enter(self, current: Path, name: str, parent: copy_pb2.CopiedFile | None) -> Path:
         """Return the staging path for a new entry. Reject names that could lead outside the staging directory."""
@@ -538,17 +560,10 @@ def _is_plain_name(name: str) -> bool:
     return name not in ("", ".", "..") and "\0" not in name and PurePath(name).name == name
 
 
-def _apply_metadata(path: Path, file: copy_pb2.CopiedFile) -> None:
-    """Set a file's modification time and permissions, if the file system supports them."""
-    if file.kind == copy_pb2.FILE_KIND_SAME:
-        return
-    with suppress(OSError, NotImplementedError):
-        if file.HasField("modified"):
-            time = file.modified.seconds * NANOSECONDS_PER_SECOND + file.modified.nanos
-            # Windows can only set the times of a link's target, and refuses `follow_symlinks=False` even for other files.
-            os.utime(path, ns=(time, time), follow_symlinks=file.kind != copy_pb2.FILE_KIND_LINK)
-    with suppress(OSError):
-        if file.kind != copy_pb2.FILE_KIND_LINK:
+def _apply_mode(path: Path, file: copy_pb2.CopiedFile) -> None:
+    """Set a file's permissions, if the file system supports them."""
+    if file.kind not in (copy_pb2.FILE_KIND_SAME, copy_pb2.FILE_KIND_LINK):
+        with suppress(OSError):
             path.chmod(file.mode & 0o1777)
 
 

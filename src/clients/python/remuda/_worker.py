@@ -205,7 +205,7 @@ class Worker:
         """Copy a local file or directory to the worker, as `remuda cp` does.
 
         `target` is relative to the job's working directory. If it is an existing directory, the copy is placed inside it.
-        The target is not changed until the whole copy has arrived.
+        The target is not changed until the whole copy has arrived. The files get the present time, in their original order.
         """
         await _copy.upload(self._copy_execution, fspath(source), target)
 

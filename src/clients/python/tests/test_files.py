@@ -19,8 +19,9 @@ def copy(source, target):
     report.check()
 
 
-def modification_times(directory):
-    return {str(path.relative_to(directory)): path.lstat().st_mtime_ns for path in directory.rglob("*")}
+def order_of_times(directory):
+    times = {path.relative_to(directory): path.lstat().st_mtime_ns for path in directory.rglob("*") if path.is_file()}
+    return {path: sorted(set(times.values())).index(time) for path, time in times.items()}
 
 
 @pytest.fixture
@@ -42,15 +43,18 @@ def source(tmp_path):
         directory.chmod(0o755)
 
 
-def test_directory_copy_preserves_times_holes_and_hard_links(source, tmp_path):
+def test_directory_copy_preserves_order_holes_and_hard_links(source, tmp_path):
+    os.utime(source / "holes", (1, 1))
+    (tmp_path / "built").touch()
     copy(source, tmp_path / "new")
-    assert modification_times(tmp_path / "new") == modification_times(source)
+    assert order_of_times(tmp_path / "new") == order_of_times(source)
+    assert (tmp_path / "new/holes").stat().st_mtime_ns > (tmp_path / "built").stat().st_mtime_ns
     (tmp_path / "there").mkdir()
     copy(source, tmp_path / "there")
     copy(source, tmp_path / "there")
     copy(f"{source}/.", tmp_path / "there")
     there = tmp_path / "there"
-    assert modification_times(there / "source") == modification_times(source)
+    assert order_of_times(there / "source") == order_of_times(source)
     assert (there / "holes").stat().st_blocks < 1000
     assert (there / "deep/a").stat().st_ino == (there / "deep/same").stat().st_ino
     assert not list(tmp_path.rglob(".remuda-*"))

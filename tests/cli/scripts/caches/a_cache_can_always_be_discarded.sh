@@ -14,6 +14,7 @@ for worker in 2 3 1; do on $worker -- sh -c "$LOCK"; done | xargs
 #> free
 #> free
 #> free
+#> remuda: the job starts in an empty directory, because the previous job ran elsewhere
 #> free free locked
 
 ## the reset applies to leases that other commands acquire, and to no other key
@@ -24,6 +25,7 @@ with_key() { remuda acquire --wait 20s --pool default/w-2 --job-label job-key=$1
 ## a stopped job keeps its caches
 job=$(remuda run -d --pool default/w-1 . -- sh -c "$LOCK; sleep 600"); when "remuda logs $job | grep free"
 quiet remuda stop $job; on 1 -- sh -c "$LOCK"
+#> remuda: the job starts in an empty directory, because the last job in its directory did not end by itself
 #> locked
 
 ## a file that is no longer sent leaves, although a job has deleted the index

@@ -12,7 +12,7 @@ for _ in {1..6}; do run . -- sh -c "$count"; run ../blog -- sh -c "$count"; done
 ## caches stay, and credentials go
 run . -- sh -c 'cd; mkdir -p .cargo/registry .m2/repository .npm .ssh
   touch .cargo/registry/a .cargo/credentials.toml .m2/repository/b .m2/settings.xml .npm/c .npmrc .ssh/id .netrc'
-run . -- sh -c 'cd; touch .cargo/mine .m2/mine && find . -type f ! -path "./.cache/remuda[/.]*" | sort | xargs'
+run . -- sh -c 'cd; touch .cargo/mine .m2/mine && find . -type f ! -path "./.cache/remuda/*" | sort | xargs'
 #> ./.cargo/mine ./.cargo/registry/a ./.m2/mine ./.m2/repository/b ./.npm/c
 
 ## another clone of the repository shares downloads, but not build products
@@ -34,14 +34,14 @@ run . --job-label repository=shop -- touch b.o; run ../clone --job-label reposit
 #> README, b.o
 remuda pool update default --set faults.job_key=job-key > /dev/null
 
-## with a chosen key, a new clone rebuilds only what has changed
+## with a chosen key, a new clone rebuilds once
 printf 'all: a.o b.o\n%%.o: %%.c\n\t@echo $@; cp $< $@\n' > Makefile; echo '*.o' > .gitignore; touch a.c b.c
-clone() { commit; rm -rf ../ci; git clone -q . ../ci; touch -d '1 hour ago' ../ci/a.c; }
+clone() { commit; rm -rf ../ci; git clone -q . ../ci; }
 build() { echo "[$(run ../ci --job-label job-key=clones -- make -s)]"; }
 { clone; build; echo 1 > a.c; clone; build; build; } | xargs
-#> [a.o b.o] [a.o] []
-echo 2 > a.c; clone; remuda acquire --wait 20s --job-label job-key=clones -- remuda exec ../ci -- make -s
-#> a.o
+#> [a.o b.o] [a.o b.o] []
+echo 2 > ../ci/b.c; remuda acquire --wait 20s --job-label job-key=clones -- remuda exec ../ci -- make -s
+#> b.o
 
 ## a job with a key and no project has its caches, and an empty directory
 run --job-label job-key=nightly -- sh -c 'mkdir ~/.npm; touch ~/.npm/kept here'

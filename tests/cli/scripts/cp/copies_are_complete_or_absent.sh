@@ -6,14 +6,14 @@
 remote() { remuda exec -n -- sh -c "$1"; }
 echo a > a.xml; echo b > b.xml
 
-## directories keep their modes and timestamps, under a new name and inside an existing directory
+## directories keep their modes and the order of their times, under a new name and inside an existing directory
 mkdir -p src/{deep,locked,'.two words'} back; echo main > src/main; chmod 750 src/main; ln -s main src/link
 head -c 3000000 /dev/urandom > src/deep/large; touch -d 2001-02-03 src/deep/large
 echo x > src/locked/x; chmod 555 src/locked
 remuda cp -r src :new; remuda cp src w-1:; remuda cp src/. default/w-1:new; remote 'diff -r new src && ls -A'
 #> new
 #> src
-list() { (cd "$1"; find . -mindepth 1 -printf '%p %M %l %TY\n' | sort; cat main deep/large | cksum); }
+list() { (cd "$1"; find . -mindepth 1 -printf '%p %M %l\n' | sort; ls -t main deep/large; cat main deep/large | cksum); }
 remuda cp :src back; remuda cp :new/ again; for copy in back/src again; do diff <(list src) <(list $copy); done
 chmod -R u+w .
 
@@ -82,12 +82,13 @@ echo more | remuda cp - :more; remuda cp :more /dev/stdout | cat
 #> first
 #> conf
 
-## sparse files and sub-second timestamps are preserved
-truncate -s 20G disk; touch -d '2001-02-03 10:00:00.98' disk; remuda cp disk :; remuda cp :disk got
+## a sparse file stays sparse, and gets the present time
+truncate -s 20G disk; touch -d '2001-02-03 10:00:00.98' disk; touch built; remuda cp disk :; remuda cp :disk got
 remote 'stat -c %b disk; rm *'
 #> 0
-stat -c '%s %b %.2Y' got
-#> 21474836480 0 981194400.98
+stat -c '%s %b' got; ls -tm built got
+#> 21474836480 0
+#> got, built
 
 ## a writable file in a read-only directory
 remote 'mkdir d; touch d/f; chmod 555 d'; remuda cp a.xml :d/f; remuda cp b.xml :d/f

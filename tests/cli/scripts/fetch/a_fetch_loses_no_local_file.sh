@@ -55,19 +55,29 @@ stat -c %a .env; cat .env; cat "$(saved .env)"
 #> two
 #> mine
 
-## a product that is up to date replaces an older result and the user's file, which are saved once per path
-echo app > .gitignore; remuda run . --fetch app -- sh -c 'echo 1 > app'; remuda run . -- sh -c 'echo 2 > app'
-remuda run . --fetch app -- true 2>&1 | sort; cat app "$(saved app)"
-#> app: was replaced; the result of an earlier fetch is in {}.fetched
-#> on the worker: app: is left over {}
-#> 2
-#> 1
-for text in old new; do echo $text > app; exits 0 'your version is in' remuda run . --fetch app -- true; done
-echo newest > app; exits 0 'the copy from an earlier fetch is gone' remuda run . --fetch app -- true
-cat app; find ~/.local/state/remuda/replaced -name app -exec cat {} + | sort
-#> 2
-#> 1
-#> newest
+## every replaced version is saved
+echo app > .gitignore
+for text in old new; do echo $text > app; exits 0 'your version is in' remuda run . --fetch app -- touch app; done
+find ~/.local/state/remuda/replaced -name app -exec cat {} + | sort
+#> new
+#> old
+
+## a file that the job has deleted is deleted and saved, unless it was changed here or not requested
+mkdir -p src/dir; for name in src/{dir/gone,edited,renamed} other; do echo $name > $name; done
+quiet remuda run . -d --fetch src -- sh -c 'rm -r src/dir src/edited other; mv src/renamed src/new'; echo mine > src/edited
+quiet remuda fetch --to .; find src other | sort | xargs
+#> other src src/dir src/dir/gone src/edited src/new src/renamed
+remuda fetch; find src other | sort | xargs; cat "$(saved gone)"
+#> src/edited: was deleted by the job, but is kept because your version differs
+#> src/dir/gone: was deleted, as the job has deleted it; your version is in /{}
+#> src/renamed: was deleted, as the job has deleted it; your version is in /{}
+#> other src src/edited src/new
+#> src/dir/gone
+
+## a directory that the job has replaced by a file, and the reverse
+mkdir a; touch a/f b; quiet remuda run . --fetch . -- sh -c 'rm -r a b; mkdir b; touch a b/f'; find a b -type f
+#> a
+#> b/f
 
 ## results keep their order, between the sources and later edits
 echo '*.o' > .gitignore; quiet remuda run . -d --fetch '*.o' -- sh -c 'touch -d 2001-01-01 b.o; touch a.o c.o -d 2002-01-01'
@@ -77,11 +87,18 @@ remuda acquire --wait 20s -- sh -c 'remuda exec . -- true; touch later; remuda e
 #> later, d.o, a.o
 
 ## a lease that expires before the fetch
-remuda run . --job asleep --ttl 2s --fetch out -- sh -c 'echo up; sleep 600' > ../up 2> ../errors & run=$!
+remuda run . --job asleep --ttl 2s --fetch out -- sh -c 'echo kept > out; echo up; sleep 600' > ../up 2> ../errors & run=$!
 when '[ -s ../up ]'; kill -STOP $run; when 'remuda jobs asleep | grep -i expired'; kill -CONT $run; wait $run
 #> [exit 125]
-grep -m 1 -o 'Use --detach' ../errors
-#> Use --detach
+grep -m 1 -o 'remuda fetch asleep' ../errors; remuda fetch asleep; cat out
+#> remuda fetch asleep
+#> out
+#> kept
+
+## the host keeps results that could not be stored, but not those that were
+mkdir out; exits 125 'not a regular file' remuda run . --job full --fetch out -- touch out; rmdir out; remuda fetch full
+#> out
+remuda run . --job whole --fetch other -- touch other; exits 3 'has left no results' remuda fetch whole
 
 ## a cached build replaces a result that was fetched after it was built
 echo /out/ > .gitignore
@@ -115,18 +132,18 @@ git status -s; cat C.md
 #>  M docs/v2/f
 #> new
 
-## a sent link delivers its result, whether that is new, left over or behind a second link
+## a sent link delivers its result, even from behind a second link, but not an earlier one
 echo build > .gitignore; ln -s build/db db; commit
 quiet remuda run . -d --fetch db -- sh -c 'mkdir build; echo new > db'; quiet remuda fetch; cat db
 #> new
-git checkout -q db; remuda run . --fetch db -- true; cat db
-#> warning: on the worker: db: is left over {}
-#> new
-git checkout -q db; remuda run . --fetch db --fetch debug -- sh -c 'mv build debug; ln -s debug build; echo newer > db'; cat db
+git checkout -q db; remuda run . --fetch db -- true; readlink db
+#> warning: on the worker: db: no such file{}
+#> build/db
+remuda run . --fetch db --fetch debug -- sh -c 'mv build debug; ln -s debug build; echo newer > db'; cat db
 #> newer
 
 ## a result behind a sent link to a directory arrives, or the fetch fails
-ln -s .build reports; job='mkdir -p .build; echo new > reports/junit.xml'
+ln -s build reports; job='mkdir -p build; echo new > reports/junit.xml'
 exits 125 'symlink locally' remuda run . --fetch reports -- sh -c "$job"
 remuda run . --no-cache --fetch '*/junit.xml' -- sh -c "$job"; cat reports/junit.xml
 #> new
@@ -145,26 +162,17 @@ quiet remuda fetch; cat README README.again
 #> work;
 #> job
 
-## a leftover stays older than the source that has changed since it was built
-echo /build > .gitignore; echo 1 > source; remuda run . -- sh -c 'mkdir build; cp source build/app; cp source build/tool'
-echo 2 > source; quiet remuda run . --fetch build -- cp source build/app; ls -tm source build/*
-#> build/app, source, build/tool
-
-## a source that the job has changed is newer than a local build, unless that would hide an edit
+## a fetched source is newer than a local build, and older than an edit
 echo built > .gitignore; echo old > source
-quiet remuda run . -d --fetch source -- sh -c 'echo new > source'; sleep 0.1; touch built; sleep 0.1; quiet remuda fetch; ls -tm source built
-#> source, built
-quiet remuda run . -d --fetch source -- sh -c 'echo newer > source'; echo edit >> README; remuda fetch; ls -tm source README
-#> warning: source: is dated before your later edits; touch it if you have built anything from its old contents
-#> source
-#> README, source
+quiet remuda run . -d --fetch source -- sh -c 'echo new > source'; echo edit >> README; touch built; quiet remuda fetch
+ls -tm README source built
+#> README, source, built
 
-## every changed file that keeps an earlier time is named
-echo generated > .gitignore; echo old > generated
-quiet remuda run . -d --fetch generated -- sh -c 'echo new > generated'; sleep 0.1; touch log; remuda fetch 2>&1 | grep dated
-#> generated: is dated before your later edits; {}
-remuda run . -- sh -c 'echo newer > generated'; echo edit >> README; remuda run . --fetch generated -- true 2>&1 | grep dated
-#> generated: is dated before your later edits; {}
+## a product is older than a source that the job has changed, and --to touches no other file
+echo out > .gitignore; touch -d 2001-01-01 README; quiet remuda run . -d --fetch out -- sh -c 'echo patched > README; touch out'
+quiet remuda fetch --to .; ls -tm README out; quiet remuda fetch; ls -tm README out
+#> out, README
+#> README, out
 
 ## Ctrl-C does not replace a result with a partial one
 echo result > .gitignore; echo whole > result; set -m

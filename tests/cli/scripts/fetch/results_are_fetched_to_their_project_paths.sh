@@ -29,12 +29,19 @@ remuda run . --fetch out -- sh -c 'mkdir out; touch out/c'; ls -m out
 #> c, notes
 
 ## the report of the run before (openclaw/crabbox#1492)
-echo report > .gitignore; remuda run . -- sh -c 'echo PASS > report; sleep 0.02'; remuda run . --fetch report -- false
-#> on the worker: report: is left over from an earlier job; this job did not write it
-#> report: was not fetched, because the command failed
+echo report > .gitignore; remuda run . -- sh -c 'echo PASS > report'; remuda run . --fetch report -- false
+#> warning: on the worker: report: no such file{}
 #> [exit 1]
 ls
 #> README
+
+## a held lease refuses an earlier job's result that its first upload has kept
+echo report > .gitignore; held() { remuda acquire --wait 20s --job-label job-key=shop -- sh -c "$1"; }
+held 'remuda exec . -- sh -c "echo PASS > report; sleep 0.02"'; held 'remuda exec . -- true; remuda exec --fetch report -- true'
+#> error: report: was left by an earlier job; {}
+#> [exit 125]
+held 'remuda exec . -- sh -c "echo FAIL > report"; remuda exec --fetch report -- true'; cat report
+#> FAIL
 
 ## a link on the way (actions/upload-artifact#134)
 remuda run . --fetch b/release/app -- sh -c 'mkdir -p b/x86; echo app > b/x86/app; ln -s x86 b/release'

@@ -44,9 +44,8 @@ for n in 1 2 3; do remuda fetch unread-$n 2>&1 | grep -o '^data\|OUTPUT_NOT_KEPT
 up; remuda run -d --fetch core --fetch out -- sh -c 'head -c 4000000 /dev/urandom > core; mkdir out
   echo ok > out/report; yes | head -c 5000000 > out/log' > /dev/null
 remuda fetch
-#> warning: core: 4000000 bytes, left out, because {}
-#> out/report
-#> out/log
+#> error: core: 4000000 bytes, left out, because {}
+#> [exit 1]
 wc -c < out/log
 #> 5000000
 ls -m
@@ -54,11 +53,15 @@ ls -m
 
 ## a host that is to keep nothing
 up 'keep_output_seconds = 0'; remuda run -d --job quiet -- echo hello
-#> warning: the host of {} does not keep the output or files of finished jobs; only the exit status will be available
+#> warning: the host of {} does not keep the output of finished jobs; only the exit status will be available
 #> quiet
 when 'remuda jobs quiet | grep "was clean"'; remuda logs quiet 2>&1 | head -n 1
 #> error: this host keeps no output of ended jobs{}
 when '[ -z "$(ls ~/agent/jobs)" ]'
+remuda run -d --fetch out -- touch out
+#> error: the host of {} does not keep the files of finished jobs
+#> {...}
+#> [exit 125]
 
 ## a host whose jobs could read it
 up "containment = 'off'"; remuda run --wait-clean -- echo hello

@@ -141,5 +141,6 @@ git config remuda.historyLimit big; count
 ## several runs at once, and no cache directory
 for _ in 1 2 3; do job 'git fsck; git log --format=%s' & done | xargs
 #> c c c
-XDG_CACHE_HOME=/dev/null same
+# Without a record of the previous job, only a checkout that is new to the worker starts without a note.
+cp -r . ../copy; cd ../copy; XDG_CACHE_HOME=/dev/null same
 #> same

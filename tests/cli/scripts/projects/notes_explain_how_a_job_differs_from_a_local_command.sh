@@ -6,6 +6,7 @@ touch ../shared; mkdir d; ln -s ../../shared d/out; ln -s ../README d/in; remuda
 #> warning: d/out: links to ../../shared, which is absolute or outside the project{}
 rm d/out; ln -s $PWD/README absolute; remuda run . -- true
 #> warning: absolute: links to /{}
+#> remuda: the job starts in an empty directory, because d/out was removed
 
 ## a formatter's changes, unless they are fetched
 touch a b; typed 'remuda run . --fetch b -- sh -c "echo 1 | tee b > README; rm a; touch new"' | tail -n +2

@@ -17,7 +17,8 @@ remuda run . -- mkdir -p build/deep; typed 'remuda run . -- ls'
 ## a deleted package goes with its ignored files
 echo __pycache__/ > .gitignore; mkdir legacy; touch legacy/__init__.py; remuda run . -- mkdir {.,legacy}/__pycache__
 rm -r legacy; remuda run . -- ls -m
-#> README, __pycache__
+#> remuda: the job starts in an empty directory, because legacy/__init__.py was removed
+#> README
 
 ## also if it was deleted during an earlier lease
 echo __pycache__/ > .gitignore; mkdir legacy; touch legacy/__init__.py
@@ -25,9 +26,25 @@ remuda acquire --wait 20s --job-label job-key=shop -- sh -c 'remuda exec . -- mk
   remuda exec . -- true; remuda exec . -- true'
 remuda run --job-label job-key=shop . -- ls
 #> warning: on the worker: legacy: is no longer in the project{}
+#> remuda: the job starts in an empty directory, because the files of earlier jobs are not known to be valid
 #> README
 
-## without git, everything is sent and .gitignore still protects build products
+## without git, .gitignore still applies
 rm -rf .git; echo '*.o' > .gitignore; touch local.o
 remuda run . -- sh -c 'touch built.o stray; mkdir venv; echo "*" > venv/.gitignore'; remuda run . -- ls -m
-#> README, built.o, local.o, venv
+#> README, built.o, venv
+
+## the first upload keeps the ignored files that the lease itself has received
+echo .env > .gitignore; touch .env; remuda acquire --wait 20s -- sh -c 'remuda cp .env :; remuda exec . -- ls -Am'
+#> .env, .gitignore, README
+
+## a job that was told to stop leaves nothing, even if it exits with 0
+echo '*.o' > .gitignore; job='trap "exit 0" TERM; touch half.o; echo up; sleep 600 & wait'
+name=$(remuda run . -d -- sh -c "$job"); when "remuda logs $name | grep up"; remuda stop $name > /dev/null; remuda run . -- ls
+#> remuda: the job starts in an empty directory, because the last job in its directory did not end by itself
+#> README
+remuda run -n . -- sh -c "$job" > ../out & when 'grep up ../out'; kill $!; wait $!; remuda run . -- ls
+#> remuda: the job starts in an empty directory, because the last job in its directory did not end by itself
+#> README
+remuda run . -- sh -c 'touch whole.o; false'; remuda run . -- ls -m
+#> README, whole.o

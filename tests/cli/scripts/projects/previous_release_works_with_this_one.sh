@@ -14,13 +14,13 @@ for _ in 1 2; do remuda "${BUILD[@]}"; done; remuda run . --fetch p.c -- make -s
 #> new
 #> new
 
-## an old client shares its build products with a new one, and obeys its reset
+## an old client reuses the build products of a new one, and obeys its reset
 dev; echo '*.o' > .gitignore; commit; echo new > p.y; for _ in 1 2; do $OLD/remuda "${BUILD[@]}"; done
 $OLD/remuda run . --fetch old.o -- touch old.o; remuda run . -- touch new.o; $OLD/remuda run . -- sh -c 'ls *.o'; ls ./*.o
 #> new
 #> new
+#> remuda: the job starts in an empty directory, because the files of earlier jobs are not known to be valid
 #> new.o
-#> old.o
 #> ./old.o
 remuda run . --no-cache -- true; $OLD/remuda run . -- ls -m
 #> Makefile, README, p.c, p.y

@@ -27,18 +27,32 @@ sent() { remuda run . -- find . -type f ! -name '.*' | sort | xargs; }; sent; rm
 mkdir -p svc/deep out; touch {svc/deep,out}/{prod,test}.key; printf '.remudaignore\nout\n' > .gitignore
 echo prod.key | tee svc/.remudaignore > out/.remudaignore; remuda run . -- find . -name '*.key'
 #> ./svc/deep/test.key
-echo '!*.key' > .remudaignore; remuda run . -- find . -name '*.key' | sort | xargs
+echo '!/out/' > .remudaignore; remuda run . -- find . -name '*.key' | sort | xargs
 #> ./out/test.key ./svc/deep/test.key
 
-## an exception reaches into .git only if it names .git or includes all of it
+## an exception sends an ignored file only if it names that file or an ignored parent
+mkdir -p src wheels/.git; touch src/{.env,a.c} .env.test wheels/{a.whl,.git/config}; printf '.env*\nwheels/\n' > .gitignore
+printf '%s\n' '/*' '!/src/' '!.env*' '!.env' > .remudaignore; sent() { remuda run . --no-cache -- find . -type f | sort | xargs; }; sent
+#> ./src/a.c
+printf '%s\r\n' '!.env.test' '!/wheels/' '!src/.env' >> .remudaignore; sed -i 's/\r*$/\r/' .remudaignore; sent; rm -rf .git; sent
+#> ./.env.test ./src/.env ./src/a.c ./wheels/a.whl
+#> ./.env.test ./src/.env ./src/a.c ./wheels/a.whl
+
+## a directory that holds clones
+echo .env > .gitignore; touch .env forced.o; echo '*.o' > .git/info/exclude; git add -f forced.o; touch a.o; cd ..; cp -r shop blog
+remuda run . -- find . -type f | sort | xargs
+#> ./blog/.gitignore ./blog/README ./blog/forced.o ./shop/.gitignore ./shop/README ./shop/forced.o
+
+## an exception reaches into .git only if it names .git
 git init -q lib; touch config
-for rules in '!config' '*\n!*/\n!config' '!.git/HEAD\n!config' '!/.git' '!/lib/'; do
+for rules in '!config' '*\n!*/\n!config' '!.git/HEAD\n!config' '!/.git' '!/lib/' '!lib/.git/'; do
   printf %b "$rules" > .remudaignore; remuda run . --no-cache -- find . -name config -o -path ./.git/HEAD | LC_ALL=C sort | xargs
 done
 #> ./config
 #> ./config
 #> ./.git/HEAD ./config
 #> ./.git/HEAD ./.git/config ./config
+#> ./config
 #> ./config ./lib/.git/config
 
 ## a new subdirectory is a project of its own only if git ignores the directory itself
@@ -69,6 +83,7 @@ cd lib; remuda run . -- ls -Am
 ## a sparse checkout (openclaw/crabbox#1093)
 mkdir a b; touch a/f b/f; commit; remuda run . -- true; git sparse-checkout set a
 remuda run . -- find . -type f | sort
+#> remuda: the job starts in an empty directory, because b/f was removed
 #> ./README
 #> ./a/f
 

@@ -11,20 +11,17 @@ follow() {
   when "grep 'waits for' ~/followed || ! kill -0 $follower"
 }
 
-## files that change are named, and a project that is gone is not sent empty
-touch deleted same; commit; mkdir ../plain; touch ../plain/file; hold
-remuda run . -- cat README &> out & edited=$!
-remuda run ../plain -- true 2> ~/errors & moved=$!
-# The files are compared only after a wait of a second.
-queued 2; sleep 1
+## a job gets its project as it was submitted
+# The hashes of the first project are cached, so its files are copied. Those of the second are held in memory.
+touch deleted; commit; sleep 0.1; remuda run . --no-cache -- true; mkdir ../plain; touch ../plain/file; hold
+remuda run . --no-cache -- sh -c 'cat README; ls -m' &> ../out & edited=$!
+remuda run ../plain -- ls &> ../moved.out & moved=$!
+queued 2; when 'ls ~/.cache/remuda/projects/remuda-queued-*/1'
 echo new | tee README > added; rm deleted; mv ../plain ../moved; free
-wait $edited; grep '^warning\|^new' out
-#> warning: README, added, deleted changed while the job waited; it gets the files as they are now
-#> new
-wait $moved
-#> [exit 125]
-grep ^error ~/errors
-#> error: cannot send {}: it has been moved or deleted
+wait $edited && wait $moved && cat ../out ../moved.out; find ~/.cache/remuda -name 'remuda-queued-*'
+#> x
+#> README, deleted
+#> file
 
 ## a follower and a number stay with their job when a later one takes its name
 hold; remuda run -d --job twin -- sh -c 'echo first; exit 3' &> /dev/null &
