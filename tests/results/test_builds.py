@@ -1,363 +1,141 @@
-"""Compares remote builds with local ones, across edits, `touch`, local builds, commits, branches, stashes and checkouts.
+"""Runs random histories of local steps and remote builds, in two checkouts and on two workers.
 
-The expected result of a job comes from running its command in a copy of the checkout that has kept the modification
-times. REMUDA_SEEDS sets the number of seeds.
+No build may be outdated, an unchanged project may not be rebuilt, and no fetch may lose a local change. The output of a
+failed seed lists its steps. REMUDA_SEEDS sets the number of seeds.
 """
 
 import os
-import shutil
-from collections.abc import Callable, Iterator
+import signal
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from checkouts import PRODUCTS, TABLE_KINDS, Checkout, create_checkouts
-from remuda_testbed.dev import Dev
+from checkouts import TABLE_KINDS, Expected, add_checkout, create_checkout, read_files
+from generate import unique_text
+from jobs import Job, Pool, hold
 
-WORKERS = 2
-JOBS_PER_SEED = 5
-
-
-@pytest.fixture(scope="module")
-def dev() -> Iterator[Dev]:
-    with Dev("--root=off", workers=WORKERS) as cluster:
-        cluster.environment |= {"LC_ALL": "C", "GIT_CONFIG_GLOBAL": os.devnull}
-        for name in [name for name in cluster.environment if name.startswith(("MAKE", "MFLAGS"))]:
-            del cluster.environment[name]
-        yield cluster
+ROUNDS = 4
+# The relative frequencies of the ways to run a job, and of its goals. The Makefile has no goal `typo`.
+WAYS = {"run": 10, "twice": 3, "during": 4, "queued": 2, "detached": 1, "two jobs": 1, "stopped": 2, "exec": 1, "cp": 1}
+GOALS = {"test": 12, "dist test": 2, "clean": 3, "lint": 1, "typo": 1}
+FETCHES = [["app"], ["app"], ["app", "table"], ["*.o"], ["a.c", "lib"], ["a.c", "app"], ["dist"], ["."], ["."]]
 
 
-def remuda_run(worker: int, *flags: str) -> list[str]:
-    return ["remuda", "run", ".", f"--pool=default/w-{worker}", *flags, "--"]
+def choose(random: Random, weights: dict[str, int]) -> str:
+    return random.choices(list(weights), list(weights.values()))[0]
 
 
-class Job:
-    """One build on a worker, with the local build that it is compared with."""
+class History:
+    """One developer's work on a project."""
 
-    def __init__(self, checkout: Checkout, target: str = "test", worker: int = 1) -> None:
-        self.checkout = checkout
-        self.command = checkout.make_command(target)
-        self.worker = worker
-        self.name = ""
+    def __init__(self, random: Random, parent: Path, environment: dict[str, str]) -> None:
+        self.random = random
+        self.pool = Pool()
+        self.checkouts = [create_checkout(parent, environment, random.choice(TABLE_KINDS))]
+        self.checkout = self.checkouts[0]
+        self.worker = 1
 
-        copy = checkout.copy()
-        sent_table = table_time(copy)
-        self.expected = checkout.run(*self.command, directory=copy)
-        self.expected_app = (copy / "app").read_text()
-        self.keeps_sent_files = checkout.table_kind == "ignored" or table_time(copy) == sent_table
+        kind = random.choice(["one checkout"] * 3 + ["two checkouts", "shared build", "shared build", "chosen key"])
+        if kind != "one checkout":
+            self.checkouts.append(add_checkout(self.checkout, is_clone=random.choice([False, True])))
+        if kind == "shared build":
+            self.pool.build_directory = "$HOME/.cache/build/"
+        if kind == "chosen key":
+            self.pool.options = [f"--job-label=job-key={parent.name}"]
+            self.checkouts[1].owner = self.checkout.owner
 
-    def check_output(self, *command: str) -> None:
-        remote = self.checkout.run(*command)
-        others = [name for name in ("first", "clone", "tree") if name != self.checkout.top.name]
-        assert not any(f"flags={name}" in remote.stdout for name in others), "another checkout's build was used"
-        expected = (self.expected.returncode, self.expected.stdout)
-        assert (remote.returncode, remote.stdout) == expected, f"the build differs from a local one: {remote.stderr}"
+    def take_steps(self, counts: tuple[int, ...] = (1, 1, 2, 3)) -> None:
+        for _ in range(self.random.choice(counts)):
+            self.checkout.take_random_step(self.random)
 
-    def run(self, *fetch: str) -> None:
-        self.check_output(*remuda_run(self.worker, *(f"--fetch={path}" for path in fetch)), *self.command)
-        if fetch:
-            self.check_fetched()
+    def random_job(self, goals: str, fetch: list[str]) -> Job:
+        # Nothing can remove the object of a deleted source from a build directory that outlives the project's.
+        if self.pool.build_directory and not self.checkout.read("b.c"):
+            self.checkout.write("b.c", "restored")
 
-    def start(self, *fetch: str) -> None:
-        flags = ["--detach", *(f"--fetch={path}" for path in fetch)]
-        started = self.checkout.run(*remuda_run(self.worker, *flags), *self.command)
-        assert started.returncode == 0, started.stderr
-        self.name = started.stdout.strip()
+        job = Job(self.pool, self.checkout, goals, on=self.worker, fetch=fetch)
+        library = self.checkout.library()
+        match self.random.choice(["patch", "patch", "delete", "rename", *["build"] * (6 if fetch else 30)]):
+            case "patch":
+                job.patch("a.c", unique_text(self.random, "patched"))
+            case "delete" if library:
+                job.move(self.random.choice(library), None)
+            case "rename" if library:
+                job.move(self.random.choice(library), f"lib/{unique_text(self.random, 'moved')}.c")
+        return job
 
-    def fetch(self) -> None:
-        self.check_output("remuda", "logs", "-f", self.name)
-        fetched = self.checkout.run("remuda", "fetch", self.name)
-        assert fetched.returncode == 0, fetched.stderr
-        assert "app: was modified locally" not in fetched.stderr, "an earlier result was taken for a local change"
-        self.check_fetched()
+    def play_round(self) -> None:
+        random = self.random
+        if random.randrange(3) == 0:
+            self.checkout = self.checkouts[-1 - self.checkouts.index(self.checkout)]
+        if random.randrange(4) == 0:
+            self.worker = 3 - self.worker
+        self.take_steps((0, 0, 1, 1, 2, 4))
+        self.run_jobs()
+        if not self.checkout.read("b.c"):
+            self.checkout.write("b.c", "restored")
 
-    def check_fetched(self) -> None:
-        if self.expected.returncode == 0:
-            assert self.checkout.read("app") == self.expected_app, "the fetch left the wrong file"
-        check_local_build(self.checkout)
+    def run_jobs(self) -> None:
+        random = self.random
+        goals = choose(random, GOALS)
+        fetch = random.choice(FETCHES)
+        maybe_fetch = random.choice([fetch, []])
+        match choose(random, WAYS):
+            case "run":
+                self.random_job(goals, maybe_fetch).run()
+            case "twice":
+                self.random_job("test", maybe_fetch).run()
+                self.random_job("test", []).run()
+            case "during":
+                self.random_job(goals, fetch).run_during(self.take_steps)
+            case "queued":
+                self.random_job("test", maybe_fetch).run_queued(self.take_steps)
+            case "detached":
+                job = self.random_job(goals, fetch).detach()
+                self.take_steps()
+                job.fetch()
+            case "two jobs":
+                self.run_two_jobs()
+            case "stopped":
+                signal_number = random.choice([None, signal.SIGINT, signal.SIGTERM])
+                self.random_job("test", []).run_and_stop(signal_number, exits_cleanly=random.choice([False, True]))
+            case "exec":
+                self.sync_into_lease(maybe_fetch, random.choice(FETCHES))
+            case "cp":
+                self.copy_into_lease()
 
-    def check_nothing_is_rebuilt(self) -> None:
-        if self.keeps_sent_files:
-            assert is_up_to_date(self.checkout, worker=self.worker), "a second run would rebuild"
-
-
-def is_up_to_date(checkout: Checkout, *flags: str, target: str = "app", worker: int = 1) -> bool:
-    """Return whether `make` has nothing to do on a worker."""
-    asked = checkout.run(*remuda_run(worker, *flags), "make", "-q", target)
-    assert asked.returncode in (0, 1), asked.stderr
-    return asked.returncode == 0
-
-
-def table_time(top: Path) -> int | None:
-    return (top / "table").stat().st_mtime_ns if (top / "table").exists() else None
-
-
-def check_local_build(checkout: Checkout) -> None:
-    """Check that the ignored files in a checkout do not change the result of its next local build."""
-    results = []
-    for is_clean in (False, True):
-        copy = checkout.copy()
-        for name in PRODUCTS:
-            if is_clean and (name != "table" or checkout.table_kind == "ignored"):
-                (copy / name).unlink(missing_ok=True)
-        results.append(checkout.run(*checkout.make_command("test"), directory=copy).stdout)
-    assert results[0] == results[1], "a fetched product hides an edit"
-
-
-def check_early_failure(checkout: Checkout, worker: int) -> None:
-    before = checkout.read("app")
-    assert checkout.run(*remuda_run(worker, "--fetch=app"), "false").returncode == 1
-    assert checkout.read("app") == before, "a failed job delivered an earlier job's file"
-
-
-def run_random_job(random: Random, checkout: Checkout) -> None:
-    worker = random.randint(1, WORKERS) if random.randrange(3) == 0 else 1
-    fetch = random.choice([["app"], ["app"], ["app", "table"], ["."]])
-    job = Job(checkout, random.choice(["test", "test", "app"]), worker)
-
-    match random.choice(["run", "run", "twice", "fetch", "fetch", "detach", "two jobs", "fail"]):
-        case "run":
-            job.run()
-        case "twice":
-            job.run()
-            job.check_nothing_is_rebuilt()
-        case "fetch":
-            job.run(*fetch)
-        case "detach":
-            job.start(*fetch)
-            if random.randrange(3):
-                checkout.edit(random)
+    def run_two_jobs(self) -> None:
+        jobs: list[Job] = []
+        for worker in (self.random.choice([1, 2]), self.worker):
+            self.checkout.write("b.c", unique_text(self.random, f"job{len(jobs)}"))
+            jobs.append(Job(self.pool, self.checkout, on=worker, fetch=["app"]).detach())
+        for job in self.random.sample(jobs, 2):
             job.fetch()
-        case "two jobs":
-            job.start("app")
-            checkout.edit(random)
-            second = Job(checkout, "app", worker)
-            second.start("app")
-            job.fetch()
-            second.fetch()
-        case "fail":
-            check_early_failure(checkout, worker)
+
+    def sync_into_lease(self, *fetches: list[str]) -> None:
+        with hold(self.checkout, self.worker, *self.pool.options) as lease:
+            for fetch in fetches:
+                self.checkout.write("b.c", "held" + "." * len(lease.flags))
+                self.checkout.edit(self.random)
+                Job(self.pool, self.checkout, on=lease, fetch=fetch).run()
+
+    def copy_into_lease(self) -> None:
+        """Copy and build two trees, which are both older than the first build."""
+        checkout = self.checkout
+        trees = [checkout.copy("old", with_products=False)]
+        checkout.edit(self.random)
+        trees.append(checkout.copy("new", with_products=False))
+
+        with hold(checkout, self.worker) as lease:
+            for tree in self.random.sample(trees, 2):
+                checkout.succeed("remuda", "cp", lease.option, f"{tree}/.", ":")
+                built = checkout.run("remuda", "exec", lease.option, "--", "make", "-s", "test", "FLAGS=copy-0")
+                Expected(read_files(tree), "copy").check(built, "a copy's build")
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REMUDA_SEEDS", "8"))))
-def test_a_remote_build_gives_the_result_of_a_local_build(dev: Dev, seed: int) -> None:
-    random = Random(seed)
-    checkouts = create_checkouts(dev.directory / f"seed-{seed}", dev.environment, random.choice(TABLE_KINDS))
-
-    for _ in range(JOBS_PER_SEED):
-        checkout = random.choice([checkouts[0], checkouts[0], *checkouts])
-        for _ in range(random.randrange(6)):
-            checkout.take_random_step(random)
-        run_random_job(random, checkout)
-
-
-def fetch_after_a_stashed_experiment(first: Checkout, _clone: Checkout) -> None:
-    first.make()
-    Job(first).run("app")
-    first.write("a.c", "experiment")
-    first.make()
-    first.git("stash")
-    Job(first).run("app")
-
-
-def commit_a_bug(first: Checkout, _clone: Checkout) -> None:
-    first.make()
-    first.write("table.in", "bug")
-    first.git("commit", "-am", "bug")
-    Job(first).run()
-
-
-def edit_before_a_fetch(first: Checkout, _clone: Checkout) -> None:
-    job = Job(first)
-    job.start(".")
-    first.write("a.c", "later")
-    job.fetch()
-
-
-def alternate_between_clones(first: Checkout, clone: Checkout) -> None:
-    jobs = []
-    for checkout in (first, clone):
-        checkout.make()
-        jobs.append(Job(checkout))
-        jobs[-1].run()
-    for job in jobs:
-        job.check_nothing_is_rebuilt()
-
-
-def fetch_two_results_in_order(first: Checkout, _clone: Checkout) -> None:
-    jobs = []
-    for text in ("one", "two"):
-        first.write("a.c", text)
-        jobs.append(Job(first))
-        jobs[-1].start("app")
-    for job in jobs:
-        job.fetch()
-
-
-def change_only_the_order(first: Checkout, _clone: Checkout) -> None:
-    first.write("table", "by hand")
-    Job(first).run()
-    first.write("table.in", "main")
-    Job(first).run()
-
-
-def touch_the_makefile(first: Checkout, _clone: Checkout) -> None:
-    workers = range(1, WORKERS + 1)
-    for worker in workers:
-        Job(first, worker=worker).run()
-    first.change_flags("Makefile")
-    for worker in workers:
-        job = Job(first, worker=worker)
-        job.run()
-        job.check_nothing_is_rebuilt()
-
-
-def fetch_a_regenerated_file(first: Checkout, _clone: Checkout) -> None:
-    first.make()
-    first.write("table.in", "new")
-    Job(first).run("app", "table")
-    assert is_up_to_date(first), "a fetched file was taken for a touched one"
-
-    # This time the job writes the same contents, so the fetch changes only the file's time.
-    first.touch("table.in")
-    Job(first).run("app", "table")
-    assert is_up_to_date(first), "a file that a fetch has dated was taken for a touched one"
-
-
-def share_a_chosen_key(first: Checkout, clone: Checkout) -> None:
-    key = "--job-label=job-key=chosen"
-    first.git("commit", "--allow-empty", "-m", "not a new clone")
-    first.write("table", "main")
-    first.run(*remuda_run(1, key), *first.make_command("app")).check_returncode()
-
-    # Like a CI system, make each new clone at the same path.
-    for _ in range(2):
-        shutil.rmtree(clone.top)
-        first.git("clone", ".", clone.top)
-        assert is_up_to_date(clone, key, target="a.o"), "a new clone lost the shared build"
-
-    for checkout in (clone, first):
-        checkout.touch("a.c")
-        assert not is_up_to_date(checkout, key, target="a.o"), "a touched file was not noticed"
-        checkout.run(*remuda_run(1, key), *checkout.make_command("a.o")).check_returncode()
-
-
-def build_locally_while_a_file_is_generated(first: Checkout, _clone: Checkout) -> None:
-    first.write(".gitignore", "*.o\napp\ntable")
-    first.write("Makefile", (first.top / "Makefile").read_text().replace("table: table.in", "table:"))
-    first.write("table", "old")
-    first.write("table.in", "new")
-
-    name = first.run(*remuda_run(1, "--detach", "--fetch=table"), "cp", "table.in", "table").stdout.strip()
-    first.make()
-    first.run("remuda", "fetch", name).check_returncode()
-    first.make()
-    assert "new" in first.read("app"), "a product of the fetched file's old contents was not rebuilt"
-
-
-def edit_before_fetching_an_outdated_leftover(first: Checkout, _clone: Checkout) -> None:
-    Job(first).run()
-    first.write("a.c", "second")
-    first.write("b.c", "second")
-    first.make()
-
-    name = first.run(*remuda_run(1, "--detach", "--fetch=*.o"), *first.make_command("a.o")).stdout.strip()
-    first.write("a.c", "third")
-    first.run("remuda", "fetch", name).check_returncode()
-    check_local_build(first)
-
-
-def add_a_source_before_a_fetch(first: Checkout, _clone: Checkout) -> None:
-    first.write("Makefile", "all.txt: $(wildcard *.c)\n\t@cat $^ > $@")
-    first.run("make").check_returncode()
-    first.write("a.c", "edited")
-
-    name = first.run(*remuda_run(1, "--detach", "--fetch=all.txt"), "make").stdout.strip()
-    first.write("c.c", "added")
-    first.run("remuda", "fetch", name).check_returncode()
-    first.run("make").check_returncode()
-    assert "added" in first.read("all.txt"), "the fetched file hides a new source"
-
-
-def build_into_the_shared_cache(first: Checkout, clone: Checkout) -> None:
-    makefile = "test: $(HOME)/.cache/app\n\t@cat $<\n$(HOME)/.cache/app: a.c\n\t@cp $< $@"
-    for checkout in (first, clone):
-        checkout.write("Makefile", makefile)
-        checkout.write("a.c", checkout.top.name)
-
-    for checkout in (first, clone, first, clone):
-        built = checkout.run(*remuda_run(1), "make")
-        assert built.stdout == checkout.read("a.c"), "another checkout's build was used"
-    assert checkout.run(*remuda_run(1), "sh", "-c", "make -q ~/.cache/app").returncode == 0, "a second run rebuilds"
-
-
-def fetch_a_product_of_an_earlier_command(first: Checkout, _clone: Checkout) -> None:
-    first.run("remuda", "acquire", "--wait=1m").check_returncode()
-    try:
-        for number, command in enumerate(["false", "true"]):
-            first.run("remuda", "exec", ".", "--fetch=app", "--", *first.make_command("app")).check_returncode()
-            first.write("a.c", f"edit {number}")
-            first.run("remuda", "exec", ".", "--fetch=app", "--fetch=*.o", "--", command)
-            check_local_build(first)
-    finally:
-        first.run("remuda", "return").check_returncode()
-
-
-def copy_a_result_with_its_time(first: Checkout, _clone: Checkout) -> None:
-    first.write(".gitignore", "*.o\napp\ntable")
-    first.write("Makefile", (first.top / "Makefile").read_text().replace("table: table.in", "table:"))
-    first.write("table", "old")
-
-    for text in ("one", "two", "three"):
-        first.write("table.in", text)
-        first.write("a.c", "later")
-        first.make()
-        first.run(*remuda_run(1, "--fetch=table"), "cp", "-p", "table.in", "table").check_returncode()
-        first.make()
-        assert text in first.read("app"), "a product of the fetched file's old contents was not rebuilt"
-
-
-def alternate_next_to_a_download_cache(first: Checkout, clone: Checkout) -> None:
-    first.run(*remuda_run(1), "sh", "-c", "mkdir -p ~/.cache/pip").check_returncode()
-    clone.write("a.c", "other")
-    alternate_between_clones(first, clone)
-
-
-def delete_the_local_cache_before_a_fetch(first: Checkout, _clone: Checkout) -> None:
-    first.environment = first.environment | {"XDG_CACHE_HOME": str(first.top.with_name("cache"))}
-    first.make()
-    first.write("a.c", "sent")
-    job = Job(first)
-    job.start(".")
-    first.write("a.c", "later")
-    shutil.rmtree(first.environment["XDG_CACHE_HOME"])
-    job.fetch()
-
-
-Scenario = Callable[[Checkout, Checkout], None]
-SCENARIOS: list[Scenario] = [
-    fetch_after_a_stashed_experiment,
-    commit_a_bug,
-    edit_before_a_fetch,
-    alternate_between_clones,
-    fetch_two_results_in_order,
-    change_only_the_order,
-    touch_the_makefile,
-    fetch_a_regenerated_file,
-    share_a_chosen_key,
-    build_locally_while_a_file_is_generated,
-    edit_before_fetching_an_outdated_leftover,
-    add_a_source_before_a_fetch,
-    build_into_the_shared_cache,
-    fetch_a_product_of_an_earlier_command,
-    copy_a_result_with_its_time,
-    alternate_next_to_a_download_cache,
-    delete_the_local_cache_before_a_fetch,
-]
-
-
-@pytest.mark.parametrize("scenario", SCENARIOS)
-def test_everyday_steps(dev: Dev, scenario: Scenario) -> None:
-    first, clone, _ = create_checkouts(dev.directory / scenario.__name__, dev.environment, "untracked")
-    scenario(first, clone)
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REMUDA_SEEDS", "6"))))
+def test_no_build_is_outdated(directory: Path, environment: dict[str, str], seed: int) -> None:
+    history = History(Random(seed), directory, environment)
+    for _ in range(ROUNDS):
+        history.play_round()

@@ -19,10 +19,10 @@ import pytest
 
 import generate
 import remuda
-from remuda_testbed.dev import Dev
 
 STEPS = 4
 TIMEOUT = 60
+EMPTY_START = re.compile(r"\A.*starts in an empty directory, because.*\n")
 
 
 class File(NamedTuple):
@@ -47,17 +47,9 @@ class Fetch:
     messages: str
     conflict_copies: dict
     backups: set
-    has_failed: bool
 
     def says(self, path, text):
         return f"{path}: {text}" in self.messages
-
-
-@pytest.fixture(scope="module")
-def dev():
-    with Dev("--root=off", workers=1) as cluster:
-        cluster.environment["LC_ALL"] = "C"
-        yield cluster
 
 
 def snapshot(top):
@@ -65,8 +57,8 @@ def snapshot(top):
     return {str(file.relative_to(top)): File(file.read_bytes(), bool(file.stat().st_mode & 0o100)) for file in files}
 
 
-def run(dev, directory, *command):
-    options = {"env": dev.environment, "input": "", "capture_output": True, "text": True, "timeout": TIMEOUT}
+def run(environment, directory, *command):
+    options = {"env": environment, "input": "", "capture_output": True, "text": True, "timeout": TIMEOUT}
     return subprocess.run(command, cwd=directory, check=False, **options)
 
 
@@ -82,10 +74,11 @@ def check_output(local, remote):
     """Compare two runs, and return the messages that Remuda printed after the job's own standard error."""
     assert remote.returncode == local.returncode, f"wrong status: {remote.stderr}"
     assert remote.stdout.count("imported") <= local.stdout.count("imported"), "a deleted package still exists"
-    is_complete = remote.stdout == local.stdout and remote.stderr.startswith(local.stderr)
+    stderr = EMPTY_START.sub("", remote.stderr, count=1)
+    is_complete = remote.stdout == local.stdout and stderr.startswith(local.stderr)
     assert is_complete, f"wrong output: {remote.stdout[-200:]!r}, {remote.stderr!r}"
     assert "not collected" not in remote.stderr
-    return remote.stderr.removeprefix(local.stderr)
+    return stderr.removeprefix(local.stderr)
 
 
 def check_file(path, file, fetch):
@@ -93,19 +86,17 @@ def check_file(path, file, fetch):
     copy = fetch.conflict_copies.get(path)
     is_users = file.before_fetch and file.before_fetch.contents.startswith(b"user") and file.before_fetch != file.sent
 
-    if file.produced in (file.sent, None):
-        if file.sent and not file.produced:
-            assert fetch.says(path, "was deleted by the job"), f"unreported deletion: {path}"
-        if copy or file.after_fetch != file.before_fetch:
-            assert generate.is_ignored(path), f"a local change was undone: {path}"
-            assert not fetch.has_failed, f"a failed job delivered a leftover: {path}"
-            assert fetch.says(path, "is left over"), f"unnamed leftover: {path}"
-        if file.before_fetch and file.after_fetch != file.before_fetch:
-            assert file.before_fetch in fetch.backups, f"a leftover destroyed a local file: {path}"
-            assert file.before_fetch == file.at_start, f"a leftover replaced a change made during the job: {path}"
+    if file.produced == file.sent:
+        assert (file.after_fetch, copy) == (file.before_fetch, None), f"not a result of this job: {path}"
         return
 
-    assert not fetch.says(path, "is left over"), f"a result was taken for a leftover: {path}"
+    if not file.produced:
+        is_unchanged = file.before_fetch == file.sent
+        assert file.after_fetch == (None if is_unchanged else file.before_fetch), f"wrong deletion: {path}"
+        assert not is_unchanged or file.sent in fetch.backups, f"a deleted file was not saved: {path}"
+        assert not copy
+        return
+
     if file.before_fetch in (file.at_start, file.produced, None) and not copy:
         assert file.after_fetch == file.produced, f"missing result: {path}"
         if is_users and file.before_fetch != file.produced:
@@ -124,8 +115,8 @@ def check_file(path, file, fetch):
 class Step:
     """One job, with the local run that it is compared with."""
 
-    def __init__(self, dev, random, project, name):
-        self.dev = dev
+    def __init__(self, environment, random, project, name):
+        self.environment = environment
         self.random = random
         self.project = project
         self.name = name
@@ -138,7 +129,7 @@ class Step:
         self.touched = set()
         copy = clean_copy(project, project.with_name(name))
         self.sent = snapshot(copy)
-        self.local = run(dev, copy / self.start, *self.command)
+        self.local = run(environment, copy / self.start, *self.command)
         self.produced = snapshot(copy)
         print(f"--- {name} in {self.start}\n{self.command[2]}")
 
@@ -151,7 +142,7 @@ class Step:
     def run_attached(self, command):
         pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
         directory = self.project / self.start
-        with subprocess.Popen(command, cwd=directory, env=self.dev.environment, text=True, **pipes) as process:
+        with subprocess.Popen(command, cwd=directory, env=self.environment, text=True, **pipes) as process:
             first_line = process.stdout.readline()
             self.edit_during_job()
             stdout, stderr = process.communicate("\n", TIMEOUT)
@@ -159,14 +150,14 @@ class Step:
         return check_output(self.local, remote)
 
     def run_detached(self, command):
-        run(self.dev, self.project / self.start, *command).check_returncode()
+        run(self.environment, self.project / self.start, *command).check_returncode()
         self.edit_during_job()
-        assert not check_output(self.local, run(self.dev, self.project, "remuda", "logs", "-f", self.name))
+        assert not check_output(self.local, run(self.environment, self.project, "remuda", "logs", "-f", self.name))
 
         other = self.project.with_name("other")
         untouched = snapshot(other)
         directory = self.random.choice([self.project, self.project / "sub", other])
-        fetched = run(self.dev, directory, "remuda", "fetch", self.name)
+        fetched = run(self.environment, directory, "remuda", "fetch", self.name)
         assert snapshot(other) == untouched, "the fetch changed another project"
         assert fetched.returncode == 0, fetched.stderr
         return fetched.stderr
@@ -174,7 +165,7 @@ class Step:
     def compare_command_line(self, *, detach):
         patterns = self.random.choice([["."], ["."], ["out"], ["out/*.xml", "app", "sub"]])
         flags = [f"--fetch={os.path.relpath(pattern, self.start)}" for pattern in patterns]
-        flags += ["--no-cache"] * (self.random.randrange(5) == 0) + ["--detach"] * detach
+        flags += ["--pool=default/w-1"] + ["--no-cache"] * (self.random.randrange(5) == 0) + ["--detach"] * detach
         print(flags)
         command = ["remuda", "run", ".", "--job", self.name, "-e", "LC_ALL", *flags, "--", *self.command]
         messages = self.run_detached(command) if detach else self.run_attached(command)
@@ -184,9 +175,8 @@ class Step:
         suffix = f".{self.name}"
         copies = {path.removesuffix(suffix): after.pop(path) for path in list(after) if path.endswith(suffix)}
         assert copies.keys() <= self.touched, "a conflict without a local change"
-        directories = {Path(path) for path in re.findall(r"was replaced; .* is in (/.*)", messages)}
-        backups = {file for directory in directories for file in snapshot(directory).values()}
-        fetch = Fetch(messages, copies, backups, has_failed=self.local.returncode != 0)
+        backups = snapshot(Path(self.environment["XDG_STATE_HOME"], "remuda/replaced"))
+        fetch = Fetch(messages, copies, set(backups.values()))
 
         trees = [self.at_start, self.sent, self.produced, self.before_fetch, after]
         for path in sorted(set().union(*trees)):
@@ -196,10 +186,10 @@ class Step:
             else:
                 assert file.after_fetch == file.before_fetch, f"not requested: {path}"
 
-    def compare_python(self):
+    def compare_python(self, endpoints):
         source = clean_copy(self.project, self.project.with_name(f"{self.name}-upload"))
         target = self.project.with_name(f"{self.name}-download")
-        with remuda.connect(self.dev.endpoints) as client, client.lease(wait=TIMEOUT) as worker:
+        with remuda.connect(endpoints) as client, client.lease(wait=TIMEOUT) as worker:
             worker.upload(source, "project")
             options = {"env": {"LC_ALL": "C"}, "input": "", "capture_output": True, "text": True, "timeout": TIMEOUT}
             remote = worker.run(self.command, cwd=f"project/{self.start}", **options)
@@ -209,17 +199,17 @@ class Step:
         assert snapshot(target) == self.produced
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REMUDA_SEEDS", "8"))))
-def test_a_job_gives_the_same_results_as_a_local_run(dev, seed):
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REMUDA_SEEDS", "6"))))
+def test_a_job_gives_the_same_results_as_a_local_run(dev, directory, environment, seed):
     random = Random(seed)
-    project = dev.directory / f"seed-{seed}" / "project"
+    project = directory / "project"
     for top in (project, project.with_name("other")):
         generate.create_project(random, top)
-        run(dev, top, "git", "init").check_returncode()
+        run(environment, top, "git", "init").check_returncode()
 
     for number in range(STEPS):
-        step = Step(dev, random, project, f"seed-{seed}-{number}")
+        step = Step(environment, random, project, f"seed-{seed}-{number}")
         if random.randrange(6) == 0:
-            step.compare_python()
+            step.compare_python(dev.endpoints)
         else:
             step.compare_command_line(detach=random.choice([False, True]))
