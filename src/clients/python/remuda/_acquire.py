@@ -1,7 +1,7 @@
 """Acquires workers, either immediately or by waiting in the pool's queue.
 
 A waiting acquire keeps its request id when it is resent to another replica, so it keeps its place in the queue. A lease
-that is granted to a waiter must be claimed by renewing it. An acquire that is abandoned is cancelled, so that it does not
+that the cluster reports as unclaimed must be renewed at once. An acquire that is abandoned is cancelled, so that it does not
 take a worker.
 """
 
@@ -17,7 +17,7 @@ from grpc import StatusCode
 from remuda import _fork
 from remuda._cluster import MISTIMED_REASONS, CallOptions, Cluster
 from remuda._lease import Lease
-from remuda._requests import Ticket
+from remuda._requests import Ticket, boot_time
 from remuda._timeouts import finish_cleanup, wait_for
 from remuda.errors import Error, NoAvailableWorker
 from remuda.v1 import lease_pb2
@@ -91,6 +91,7 @@ async def _acquire_once(
     options = CallOptions.for_wait(max(wait, 5.0)) if wait else CallOptions()
     leases: list[Lease] = []
     is_settled = False
+    sent_at = boot_time()
     try:
         try:
             response = await cluster.write_with_ticket(ticket, request, lease_pb2.AcquireWorkerResponse, options)
@@ -100,9 +101,9 @@ async def _acquire_once(
             raise failure from None
         granted = list(response.leases) or [response.lease]
         leases = [Lease(cluster, grant, secret) for grant in granted]
-        # The first renewal claims a lease that was granted to a waiter, and tells us how long it is valid.
+        unconfirmed = [lease for lease, grant in zip(leases, granted, strict=True) if not lease.trust(grant, sent_at)]
         min_timeout = max(deadline - time.monotonic(), CallOptions().total)
-        await asyncio.gather(*(lease.renew(min_timeout) for lease in leases))
+        await asyncio.gather(*(lease.renew(min_timeout) for lease in unconfirmed))
         is_settled = True
     finally:
         if not is_settled and not _fork.is_forked_child():

@@ -77,6 +77,11 @@ class Execution:
         """The number of output bytes that the agent had to discard."""
         return sum(output.lost for output in self._outputs)
 
+    @property
+    def is_lease_over(self) -> bool:
+        """Whether the lease is lost or has been given up, or the job was interrupted."""
+        return self._lease.is_over or self._lease.error is not None
+
     async def run(
         self, request: execution_pb2.ExecuteRequest, stdin: bytes | Source | None, timeout: float | None
     ) -> execution_pb2.ExitStatus | None:

@@ -100,6 +100,18 @@ class Lease:
         """Record that a command may have started on the worker."""
         self.has_sent_command = True
 
+    def trust(self, granted: GrantedLease, sent_at: float) -> bool:
+        """Take the lease's validity from the response to an acquire. Return False if only a renewal can establish it.
+
+        The response may be as old as the request, so it proves little after a long wait.
+        """
+        remaining = granted.remaining.ToTimedelta().total_seconds()
+        if granted.unclaimed or granted.interrupted or boot_time() - sent_at >= remaining / 4:
+            return False
+        self._renewed_by = self.cluster.endpoints.identity.cluster
+        self._extend(remaining, granted.renew_after.ToTimedelta().total_seconds(), sent_at)
+        return True
+
     def start_renewing(self) -> None:
         """Renew the lease in the background until it ends or this object is garbage collected."""
         self._is_renewing = True
@@ -171,9 +183,12 @@ class Lease:
             self._fail(LeaseLost(result.refused, f"the lease of {self.worker} has ended: {result.detail}"))
         else:
             granted = result.granted.ToTimedelta().total_seconds()
-            self.renew_at = boot_time() + min(result.renew_after.ToTimedelta().total_seconds(), granted / 2)
-            # Subtract one tick of log time, and 1% for clock drift.
-            self.valid_until = max(self.valid_until, sent_at + granted * 0.99 - 0.1)
+            self._extend(granted, result.renew_after.ToTimedelta().total_seconds(), sent_at)
+
+    def _extend(self, granted: float, renew_after: float, sent_at: float) -> None:
+        self.renew_at = boot_time() + min(renew_after, granted / 2)
+        # Subtract one tick of log time, and 1% for clock drift.
+        self.valid_until = max(self.valid_until, sent_at + granted * 0.99 - 0.1)
 
     def _fail(self, error: Error) -> None:
         if type(error) is not type(self.error):

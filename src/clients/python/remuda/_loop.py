@@ -41,6 +41,7 @@ class _Loop:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._has_stopped = False
+        self._finishing: set[asyncio.Task[None]] = set()
         # Register at import time. Handlers run in reverse order, so the program's own handlers can still use the loop.
         atexit.register(self._stop)
         if hasattr(os, "register_at_fork"):
@@ -73,10 +74,16 @@ class _Loop:
         """Whether the loop has been stopped because the process is exiting."""
         return self._has_stopped
 
-    def submit(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        """Schedule a coroutine from any thread, without waiting for it and ignoring its errors. Drop it if there is no loop."""
+    def submit(self, coroutine: Coroutine[Any, Any, object], *, finishes_at_exit: bool = False) -> None:
+        """Schedule a coroutine from any thread, without waiting for it and ignoring its errors. Drop it if there is no loop.
+
+        If the process exits, the coroutine is cancelled. With `finishes_at_exit`, it first gets some time to finish.
+        """
 
         async def run() -> None:
+            if finishes_at_exit and (task := asyncio.current_task()):
+                self._finishing.add(task)
+                task.add_done_callback(self._finishing.discard)
             with suppress(Exception):
                 await coroutine
 
@@ -91,6 +98,7 @@ class _Loop:
             # Destroying a task would run its `finally` blocks, which act on the parent's connections.
             _fork.leak((self._loop, asyncio.all_tasks(self._loop)))
         self._lock, self._loop, self._thread = threading.Lock(), None, None
+        self._finishing = set()
 
     def _stop(self) -> None:
         with self._lock:
@@ -99,6 +107,8 @@ class _Loop:
             return
 
         async def cancel() -> None:
+            if self._finishing:
+                await asyncio.wait(self._finishing, timeout=CLEANUP_TIMEOUT)
             tasks = asyncio.all_tasks() - {asyncio.current_task()}
             for task in tasks:
                 task.cancel()

@@ -95,7 +95,16 @@ class _RawWriter(io.RawIOBase):
     def write(self, data: Any) -> int:  # noqa: ANN401
         if self._descriptor is not None:
             return os.write(self._descriptor, data)
-        writing = self._running.write_input(bytes(data), end=False)
+
+        data, queue = bytes(data), self._running.queue
+        may_queue = self._running.accepts_input and not (LOOP.has_stopped or _fork.is_forked_child())
+        if may_queue and queue.size + len(data) <= CHUNK_SIZE:
+            # As with a pipe that has room, the caller does not wait, and an error is raised by a later write.
+            if queue.add(data):
+                LOOP.submit(self._running.write_queued_input(), finishes_at_exit=True)
+            return len(data)
+
+        writing = self._running.write_input(data, end=False)
         if LOOP.is_current_thread or LOOP.has_stopped:
             # The garbage collector can flush the file in the loop's own thread or at exit, where blocking is impossible.
             LOOP.submit(writing)

@@ -3,7 +3,8 @@
 import asyncio
 import errno
 import subprocess
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from types import TracebackType
 from typing import Any
@@ -21,6 +22,8 @@ __tracebackhide__ = True
 
 # The seconds that a command has to exit after each signal when its `with` block ends.
 EXIT_GRACE_PERIOD = 5.0
+# The seconds that a signal waits for the input that was written before it. The command may have stopped reading.
+QUEUED_INPUT_TIMEOUT = 1.0
 
 # asyncio holds only weak references to tasks, so this set keeps them alive.
 _BACKGROUND_TASKS: set[asyncio.Task[Any]] = set()
@@ -113,12 +116,16 @@ class Writer:
         self._input_task: asyncio.Task[None] | None = None
         self._is_closing = False
 
-    def _start_write(self, data: bytes, *, end: bool) -> None:
-        self._input_task = _run_in_background(asyncio.create_task(self._running.write_input(data, end=end)))
+    def _start_write(self, writing: Coroutine[Any, Any, None]) -> None:
+        self._input_task = _run_in_background(asyncio.create_task(writing))
 
     def write(self, data: str | bytes) -> None:
         """Queue `data` for writing. Use `drain` to wait for it."""
-        self._start_write(to_bytes(data, self._text), end=False)
+        data = to_bytes(data, self._text)
+        if self._is_closing:
+            self._start_write(self._running.write_input(data, end=False))
+        elif self._running.queue.add(data):
+            self._start_write(self._running.write_queued_input())
 
     def writelines(self, lines: Iterable[str | bytes]) -> None:
         """Queue each item of `lines` for writing."""
@@ -134,7 +141,7 @@ class Writer:
         """Close the input once the queued data has been written."""
         if not self._is_closing:
             self._is_closing = True
-            self._start_write(b"", end=True)
+            self._start_write(self._running.write_input(b"", end=True))
 
     write_eof = close
 
@@ -146,6 +153,40 @@ class Writer:
         """Wait until the input has been closed on the worker."""
         with suppress(BrokenPipeError):
             await self.drain()
+
+
+class InputQueue:
+    """Collects the input that is written during a call to the agent, so that the next call can send all of it.
+
+    It has no lock, because the garbage collector can flush a file in any thread, at any point.
+    """
+
+    def __init__(self) -> None:
+        self._pieces: deque[bytes] = deque()
+        self._added = 0
+        self._taken = 0
+        self._has_sender = False
+
+    @property
+    def size(self) -> int:
+        """The number of queued bytes."""
+        return self._added - self._taken
+
+    def add(self, data: bytes) -> bool:
+        """Queue `data`. Return whether the caller must start `RunningCommand.write_queued_input`."""
+        self._pieces.append(data)
+        self._added += len(data)
+        if self._has_sender:
+            return False
+        self._has_sender = True
+        return True
+
+    def take(self) -> bytes:
+        """Remove and return all queued data."""
+        self._has_sender = False
+        data = b"".join([self._pieces.popleft() for _ in range(len(self._pieces))])
+        self._taken += len(data)
+        return data
 
 
 class RunningCommand:
@@ -166,6 +207,9 @@ class RunningCommand:
         self.has_input = has_input
         self._command = command
         self._execution = execution
+        self.queue = InputQueue()
+        self._queue_sender: asyncio.Task[Any] | None = None
+        self._queue_error: Exception | None = None
         self._is_input_closed = False
         self._written = 0
         # Concurrent writes would use the same input offset, and one of them would be lost.
@@ -246,11 +290,36 @@ class RunningCommand:
         with suppress(BrokenPipeError):
             await self.write_input(data, end=True)
 
+    @property
+    def accepts_input(self) -> bool:
+        """Whether a write is expected to succeed, so that its caller need not wait for the result."""
+        return not (self._queue_error or self._is_input_closed or self.is_done or self._execution.is_lease_over)
+
+    async def write_queued_input(self) -> None:
+        """Write everything that is in `queue` once the earlier writes are done."""
+        self._queue_sender = asyncio.current_task()
+        try:
+            await self._write(self.queue.take, end=False)
+        except Exception as exc:
+            # The command must not get later input, or its end, after a gap.
+            self._queue_error = exc
+            raise
+
+    async def _wait_for_queued_input(self) -> None:
+        if self._queue_sender and not self._queue_sender.done():
+            await asyncio.wait({self._queue_sender}, timeout=QUEUED_INPUT_TIMEOUT)
+
     async def write_input(self, data: bytes, *, end: bool) -> None:
         """Write to standard input. If `end` is set, close it afterwards."""
         if not self.has_input:
             raise ValueError("the command was not started with stdin=subprocess.PIPE")
+        await self._write(lambda: data, end=end)
+
+    async def _write(self, take_data: Callable[[], bytes], *, end: bool) -> None:
         async with self._write_lock:
+            data = take_data()
+            if self._queue_error:
+                raise self._queue_error
             if data and self._is_input_closed:
                 # The agent would never accept the data, so the write would be retried forever.
                 raise BrokenPipeError(errno.EPIPE, "the command's input was closed")
@@ -296,6 +365,7 @@ class RunningCommand:
 
     async def signal(self, number: int) -> None:
         """Send a signal, unless the command has exited."""
+        await self._wait_for_queued_input()
         await self._execution.deliver_signal(worker_number(number), self._reading)
 
     async def end(self, *, wait_for_agent: bool) -> None:
@@ -304,6 +374,7 @@ class RunningCommand:
             # Discard further output, because a full pipe would keep the command from exiting.
             pipe.is_abandoned = True
             pipe.close()
+        await self._wait_for_queued_input()
         for number in (SIGTERM, SIGKILL):
             if not self.is_done:
                 if wait_for_agent:

@@ -745,3 +745,24 @@ def test_error_names_a_loopback_agent_that_rejects_a_current_lease(epoch, is_nam
             with client.lease("ci") as worker:
                 worker.run(["true"])
     assert (replica.endpoint in raised.value.message) == is_named
+
+
+@pytest.mark.parametrize(
+    ("unclaimed", "delay", "renews_first"), [(False, 0, False), (True, 0, True), (False, 1.1, True)]
+)
+def test_a_lease_is_renewed_first_only_if_it_is_unclaimed_or_its_grant_may_be_old(unclaimed, delay, renews_first):
+    def grant_briefly(request, before):
+        time.sleep(delay)
+        response = grant(request, before)
+        response.lease.MergeFrom(type(response.lease)(remaining={"seconds": 4}, renew_after={"seconds": 1}))
+        response.lease.unclaimed = unclaimed
+        return response
+
+    with (
+        Replica(AcquireWorker=grant_briefly) as replica,
+        remuda.connect(replica.endpoint) as client,
+        client.lease("ci", wait=60) as worker,
+    ):
+        assert bool(replica.requests["RenewLeases"]) == renews_first
+        worker.check()
+        until(lambda: replica.requests["RenewLeases"])

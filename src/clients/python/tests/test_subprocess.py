@@ -19,7 +19,7 @@ from subprocess import DEVNULL, PIPE, STDOUT
 import pytest
 
 import remuda
-from remuda import _command, aio
+from remuda import _command, _execution, aio
 from remuda_testbed import until
 
 CAPTURED = {"capture_output": True, "text": True}
@@ -540,3 +540,33 @@ def test_reserved_variables_are_refused_unless_they_are_inherited(worker, monkey
             worker.run(["true"], env=env)
     env = {**os.environ, "REMUDA_LOG": "debug"}
     assert worker.run("test $TMPDIR != /local && echo $REMUDA_LOG", shell=True, env=env, **CAPTURED).stdout == "debug\n"
+
+
+def test_lines_are_batched_in_order_and_a_single_one_arrives_at_once(worker, monkeypatch):
+    calls = []
+    write = _execution.Execution.write
+    monkeypatch.setattr(_execution.Execution, "write", lambda *args, **more: calls.append(1) or write(*args, **more))
+    lines = [f"{number}\n" for number in range(5_000)]
+
+    with worker.start(["cat"], stdin=PIPE, stdout=PIPE, text=True, bufsize=1) as process:
+        process.stdin.write("first\n")
+        assert process.readline() == "first\n"
+        process.stdin.writelines(lines)
+        large = "x" * 300_000 + "\n"
+        process.stdin.writelines([large, *lines])
+        assert process.communicate("last")[0] == "".join([*lines, large, *lines, "last"])
+    assert len(calls) < 1_000
+
+
+def test_flushed_input_arrives_although_the_program_exits(worker):
+    program = """
+import remuda, subprocess, sys
+worker = remuda.connect().resume(sys.argv[1])
+process = worker.start("cat > flushed", shell=True, stdin=subprocess.PIPE, bufsize=0)
+for _ in range(100):
+    process.stdin.write(b"x")
+"""
+    with tempfile.TemporaryDirectory() as directory:
+        worker.save(f"{directory}/lease")
+        subprocess.run([sys.executable, "-c", program, f"{directory}/lease"], check=True)
+    until(lambda: worker.run(["cat", "flushed"], **CAPTURED).stdout == "x" * 100)
