@@ -55,6 +55,19 @@ pub(crate) fn read_chunks(
 
 /// Copies a file's contents, preserving holes.
 pub fn copy_content(from: &File, to: &File, size: u64) -> io::Result<()> {
-    let copied = read_chunks(from, size, true, |offset, data| to.write_all_at(&data, offset))??;
-    if copied < size { Err(ErrorKind::UnexpectedEof.into()) } else { to.set_len(size) }
+    copy_content_while(from, to, size, || true)
+}
+
+/// Works like [`copy_content`], but fails as soon as `should_continue` returns `false`.
+pub(crate) fn copy_content_while(
+    from: &File,
+    to: &File,
+    size: u64,
+    should_continue: impl Fn() -> bool,
+) -> io::Result<()> {
+    let write = |offset, data: Vec<u8>| match should_continue() {
+        true => to.write_all_at(&data, offset),
+        false => Err(ErrorKind::Interrupted.into()),
+    };
+    if read_chunks(from, size, true, write)?? < size { Err(ErrorKind::UnexpectedEof.into()) } else { to.set_len(size) }
 }

@@ -46,7 +46,7 @@ mod upload;
 use chunks::{ChunkReader, ChunkWriter};
 use errors::CopyErrors;
 use paths::{CopyDirection, CopyPaths};
-pub(crate) use project::{JobFiles, print_progress};
+pub(crate) use project::{JobFiles, LeaseOrigin, print_progress};
 pub(crate) use upload::send_project;
 
 /// The maximum number of chunks in flight. Pipelining overlaps reading with sending, and hides the latency to distant

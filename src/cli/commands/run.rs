@@ -31,7 +31,7 @@ use remuda_wire::reasons;
 use tonic::Code;
 
 use crate::args::{Context, LeaseRequestArgs, RunArgs};
-use crate::commands::copy::{JobFiles, print_progress};
+use crate::commands::copy::{JobFiles, LeaseOrigin, print_progress};
 use crate::commands::exec::new_execution_id;
 use crate::commands::leases;
 use crate::commands::remote::environment::parse_env_args;
@@ -213,7 +213,7 @@ pub(super) async fn acquire_worker(
 
     let may_use_other_label = has_labels && files.project().is_some();
     let has_chosen_key = has_job_key || (may_use_other_label && caches::uses_other_key_label(client, &lease).await);
-    files.has_derived_key = !has_chosen_key;
+    files.lease_origin = if has_chosen_key { LeaseOrigin::ChosenKey } else { LeaseOrigin::DerivedKey };
     Ok(lease)
 }
 
@@ -272,7 +272,6 @@ async fn upload_and_run(
     let execution = Arc::new(terminal::with_terminal_if(job.terminal, execution));
 
     *start_attempted = true;
-    files.expect_later_fetch(lease.key());
     if detach {
         let started = tokio::select! {
             started = execution.detach(job.command.clone(), job.env.clone(), files.results()) => started?,

@@ -87,8 +87,9 @@ impl<'a> Selection<'a> {
                 let Some(found) = self.top.join(&path).symlink_metadata().ok().filter(|_| is_below(bytes)) else {
                     continue;
                 };
-                let is_ignored = is_in_git_directory(bytes) || git.ignores(&path, found.is_dir());
-                if is_ignored && (found.is_dir() || !name.ends_with('/')) {
+                let is_ignored_directory = is_in_git_directory(bytes) || git.ignores(&path, true);
+                let is_named = if found.is_dir() { is_ignored_directory } else { !name.ends_with('/') };
+                if is_named {
                     path.ancestors().skip(1).try_for_each(|directory| self.read_rules(directory))?;
                     self.walk(path, None)?;
                 }

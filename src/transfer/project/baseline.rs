@@ -7,7 +7,8 @@ use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use remuda_wire::agent::v1::ProjectFile;
@@ -16,6 +17,7 @@ use remuda_wire::agent::v1::project_part::Part;
 use super::ProjectLocation;
 use super::files::{self, ProjectTree, is_in_git_directory};
 use super::index::{ContentHash, FileHashIndex, changed_at};
+use crate::os::file_type;
 use crate::{as_path, pattern};
 
 /// The files that a job was given, and the time at which it started.
@@ -54,13 +56,22 @@ impl<'a> Baseline<'a> {
         link.symlink_metadata().is_ok_and(|found| found.is_symlink() && self.is_as_sent(path, &link, &found))
     }
 
+    /// Resolves the symlinks in a path. Returns `None` if it leads out of the working directory.
+    pub(super) fn resolve(&self, path: &Path) -> Option<PathBuf> {
+        let target = fs::canonicalize(self.top.join(path)).ok()?;
+        Some(target.strip_prefix(fs::canonicalize(self.top).ok()?).ok()?.to_owned())
+    }
+
     /// Returns the time of a file's last change, or `None` if the job wrote it.
     pub(super) fn unchanged_since(&self, path: &Path, metadata: &Metadata) -> Option<SystemTime> {
         let changed = changed_at(metadata);
         // A sync can write a file and the index in the same tick of the clock. The client also compares the hash of a
         // project file, so it notices a change that the job made in that tick.
-        let is_unchanged =
-            if self.sent_hash(path).is_some() { changed <= self.synced } else { changed < self.job_start };
+        let is_unchanged = match self.sent_hash(path) {
+            Some(_) => changed <= self.synced,
+            // A link may lead to a file of the host, which no job has left.
+            None => changed < self.job_start && (metadata.is_symlink() || self.resolve(path).is_some()),
+        };
         is_unchanged.then_some(changed)
     }
 
@@ -71,9 +82,8 @@ impl<'a> Baseline<'a> {
         let mut changes = Vec::new();
         for (path, sent) in &self.index.files {
             let is_unchanged = sent.refresh(&mut tree, path, self.synced).is_some_and(|(found, current)| {
-                // Only regular files have a sender's time. An empty one has the same hash as a directory.
-                let has_old_time = found.modified().ok() <= self.index.first_sync;
-                current.hash == sent.hash && if found.is_file() { has_old_time } else { sent.sender_time.is_none() }
+                let is_written = found.is_file() && found.modified().ok() > self.index.first_sync;
+                current.hash == sent.hash && file_type(found.mode()) == file_type(sent.mode) && !is_written
             });
             if is_unchanged {
                 continue;
@@ -86,7 +96,12 @@ impl<'a> Baseline<'a> {
             };
             let is_requested = |pattern| pattern::matches_path_or_parent(Path::new(pattern), as_path(path));
             changes.push(if is_deleted && patterns.iter().any(is_requested) {
-                Part::Deleted(ProjectFile { path: path.clone(), hash: sent.hash.to_vec(), ..ProjectFile::default() })
+                Part::Deleted(ProjectFile {
+                    path: path.clone(),
+                    hash: sent.hash.to_vec(),
+                    mode: sent.mode,
+                    ..ProjectFile::default()
+                })
             } else {
                 Part::Modified(path.clone())
             });

@@ -77,13 +77,16 @@ fn to_system_time((seconds, nanos): (i64, i64)) -> SystemTime {
 }
 
 /// A file's cached hash, and the `stat` data that the file must still have for that hash to be valid.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileHashEntry {
     pub(super) hash: ContentHash,
     pub(super) stamp: Option<FileStatSnapshot>,
     /// On the worker, the modification time that the file had on the client when it was last received.
     #[serde(skip)]
     pub(super) sender_time: Option<i64>,
+    /// On the worker, the type and permissions with which the file was sent, or 0 if they are unknown.
+    #[serde(skip)]
+    pub(super) mode: u32,
 }
 
 /// Files by their paths.
@@ -108,8 +111,8 @@ struct IndexExtension {
     /// Unused, but part of the stored format.
     _syncs: Vec<(u64, SystemTime)>,
     first_sync: Option<SystemTime>,
-    /// The value of [`FileHashEntry::sender_time`] for each file.
-    sender_times: Vec<Option<i64>>,
+    /// The sender's time and the mode of each file.
+    details: Vec<(Option<i64>, u32)>,
 }
 
 impl FileHashIndex {
@@ -124,8 +127,12 @@ impl FileHashIndex {
         };
         let (mut index, extension): (Self, _) = postcard::take_from_bytes(rest).unwrap_or_default();
         if key.is_none_or(|key| blake3::keyed_hash(key, rest) == *signature) {
-            let IndexExtension { first_sync, sender_times, .. } = postcard::from_bytes(extension).unwrap_or_default();
-            index.files.values_mut().zip(sender_times).for_each(|(known, time)| known.sender_time = time);
+            let IndexExtension { first_sync, details, .. } = postcard::from_bytes(extension).unwrap_or_default();
+            index
+                .files
+                .values_mut()
+                .zip(details)
+                .for_each(|(known, details)| (known.sender_time, known.mode) = details);
             index.first_sync = first_sync;
         } else {
             index.files.values_mut().for_each(|known| known.stamp = None);
@@ -143,8 +150,8 @@ impl FileHashIndex {
     }
 
     pub(super) fn save(&self, path: &Path, key: &SigningKey) -> io::Result<()> {
-        let sender_times = self.files.values().map(|known| known.sender_time).collect();
-        let extension = IndexExtension { first_sync: self.first_sync, sender_times, ..IndexExtension::default() };
+        let details = self.files.values().map(|known| (known.sender_time, known.mode)).collect();
+        let extension = IndexExtension { first_sync: self.first_sync, details, ..IndexExtension::default() };
         let rest = postcard::to_vec(&(self, extension)).map_err(io::Error::other)?;
         files::replace(path, &[&[INDEX_FORMAT_VERSION][..], blake3::keyed_hash(key, &rest).as_bytes(), &rest].concat())
     }
@@ -156,7 +163,7 @@ impl FileHashEntry {
     /// could hide another change.
     pub(super) fn new(hash: ContentHash, metadata: &Metadata, at: SystemTime) -> Self {
         let stamp = Some(FileStatSnapshot::of(metadata)).filter(|stamp| stamp.detects_changes_after(at));
-        Self { hash, stamp, sender_time: None }
+        Self { hash, stamp, ..Self::default() }
     }
 
     /// Returns the present metadata and entry of the file that this entry was made for, or `None` if it cannot be read.
@@ -167,7 +174,7 @@ impl FileHashEntry {
             return Some((found, *self));
         }
         let current = Self::new(files::hash_file(&tree.path(path), &found).ok()?, &found, at);
-        Some((found, Self { sender_time: self.sender_time, ..current }))
+        Some((found, Self { hash: current.hash, stamp: current.stamp, ..*self }))
     }
 
     /// Returns `true` if nothing has changed the file since this entry was made.

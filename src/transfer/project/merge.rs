@@ -170,8 +170,8 @@ impl<'a> Merger<'a> {
         let Some(local) = local.filter(|_| self.destination.checkout.is_some()) else { return Ok(()) };
 
         let place = self.tree.path(&file.path);
-        if files::hash_file(&place, &local)?[..] == file.hash {
-            self.back_up(file, "was deleted, as the job has deleted it")?;
+        if !modes_differ(&local, file) && files::hash_file(&place, &local)?[..] == file.hash {
+            self.back_up(file, "was deleted by the job")?;
             ignore_not_found(fs::remove_file(place))?;
             self.fetched.deleted.push(as_path(&file.path).to_owned());
         } else {
@@ -190,7 +190,6 @@ impl<'a> Merger<'a> {
             fs::remove_dir(self.tree.path(&path))?;
             self.tree.forget_directories();
         }
-        let local_mode = local.as_ref().and_then(files::portable_file_mode);
         // A project file with the contents of an earlier result is the user's work once anything else has written it.
         let is_current = |entry: &&FileHashEntry| file.hash.is_empty() || local.iter().any(|it| entry.matches(it));
         let versions = Versions {
@@ -199,7 +198,7 @@ impl<'a> Merger<'a> {
             // An unreadable file differs from all other versions.
             local: local.as_ref().map(|local| files::hash_file(&self.tree.path(&path), local).unwrap_or_default()),
             last_fetched: self.history.files.get(&path).filter(is_current).map(|entry| entry.hash),
-            modes_differ: local_mode.is_none_or(|mode| (mode ^ file.mode) & !0o677 != 0),
+            modes_differ: local.as_ref().is_none_or(|local| modes_differ(local, file)),
             job_touched: file.unchanged_since.is_none(),
             user_touched: local.as_ref().is_some_and(|local| changed_at(local) > self.destination.since),
         };
@@ -246,7 +245,7 @@ impl<'a> Merger<'a> {
             self.dates.add(Position::Result(file.rank), self.tree.path(&path));
         }
         if file.hash != hash || action != Action::AlreadyPresent {
-            self.history.files.insert(path.clone(), FileHashEntry { hash, stamp: None, sender_time: None });
+            self.history.files.insert(path.clone(), FileHashEntry { hash, ..FileHashEntry::default() });
         }
         self.results.insert(path);
         Ok(())
@@ -321,6 +320,11 @@ impl<'a> Merger<'a> {
         }
         self.fetched
     }
+}
+
+/// Returns `true` if a local file and the job's differ in their type or executable bit.
+fn modes_differ(local: &fs::Metadata, file: &ProjectFile) -> bool {
+    files::portable_file_mode(local).is_none_or(|mode| (mode ^ file.mode) & !0o677 != 0)
 }
 
 /// Returns the permissions for the job's version of a local file. A sync sends only the executable bit, so the others

@@ -155,7 +155,7 @@ impl IncomingProject {
                 if restores_owners {
                     files::restore_owner(&self.tree.path(path), &found);
                 }
-                *known = current;
+                *known = FileHashEntry { mode, ..current };
                 file = ProjectFile { mode, hash: known.hash.to_vec(), sender_time: known.sender_time, ..file };
             }
             modified.extend((file.hash != sent_hash && !is_in_git_directory(path)).then(|| path.clone()));
@@ -293,7 +293,7 @@ impl IncomingProject {
             finalize_content_hash(blake3::Hasher::new().update(&target))
         };
 
-        self.files.insert(path.clone(), FileHashEntry { hash, stamp: None, sender_time: None });
+        self.files.insert(path.clone(), FileHashEntry { hash, mode: file.mode, ..FileHashEntry::default() });
         Ok(())
     }
 }

@@ -212,12 +212,6 @@ impl ResultLister<'_> {
         }
     }
 
-    /// Resolves the symlinks in a path. Returns `None` if it leads out of the working directory.
-    fn resolve(&self, path: &Path) -> Option<PathBuf> {
-        let target = fs::canonicalize(self.top.join(path)).ok()?;
-        Some(target.strip_prefix(fs::canonicalize(self.top).ok()?).ok()?.to_owned())
-    }
-
     /// Resolves a path that ends at or passes through a symlink that the client sent. Returns `None` for other paths.
     /// Also returns `None` if no requested pattern covers the target, because the client would reject it.
     fn requested_target(&self, path: &Path) -> Option<PathBuf> {
@@ -229,7 +223,8 @@ impl ResultLister<'_> {
             return None;
         }
 
-        let target = self.resolve(path).filter(|target| !files::is_in_git_directory(target.as_os_str().as_bytes()))?;
+        let target =
+            self.baseline.resolve(path).filter(|target| !files::is_in_git_directory(target.as_os_str().as_bytes()))?;
         self.patterns.iter().any(|asked| pattern::matches_path_or_parent(Path::new(asked), &target)).then_some(target)
     }
 
@@ -237,7 +232,7 @@ impl ResultLister<'_> {
     fn is_link_to_unchanged_file(&self, path: &Path) -> bool {
         self.baseline.sent_hash(path).is_some()
             && self.top.join(path).is_symlink()
-            && self.resolve(path).is_some_and(|target| self.has_sent_contents(&target))
+            && self.baseline.resolve(path).is_some_and(|target| self.has_sent_contents(&target))
     }
 
     /// Returns `true` if a path is a regular file with the contents that the client sent.

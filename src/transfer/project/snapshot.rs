@@ -178,12 +178,14 @@ impl Snapshot {
         let mut files: Vec<_> = self.files.iter().filter(|it| it.contents.is_none() && !it.is_external).collect();
         files.sort_unstable_by_key(|file| Reverse(file.entry.sender_time));
 
-        for (number, file) in files.into_iter().enumerate().take_while(|_| !should_stop.load(Ordering::Relaxed)) {
+        let should_continue = || !should_stop.load(Ordering::Relaxed);
+        for (number, file) in files.into_iter().enumerate().take_while(|_| should_continue()) {
             let Some(left) = room.checked_sub(file.metadata.blocks() * 512) else { continue };
             room = left;
             let copy = directory.join(number.to_string());
-            let copied = content::open(&self.tree.path(&file.entry.path), OFlags::NOFOLLOW)
-                .and_then(|from| content::copy_content(&from, &files::create_file(&copy, 0o600)?, file.size()));
+            let copied = content::open(&self.tree.path(&file.entry.path), OFlags::NOFOLLOW).and_then(|from| {
+                content::copy_content_while(&from, &files::create_file(&copy, 0o600)?, file.size(), should_continue)
+            });
             // A copy of a file that had already changed would be useless even if the change were undone.
             if copied.and_then(|()| self.check_unchanged(file)).is_ok() {
                 file.copy.get_or_init(|| copy);

@@ -61,9 +61,18 @@ pub(crate) struct JobFiles {
     began: SystemTime,
     /// Whether the job starts without caches.
     pub(crate) no_cache: bool,
-    /// Whether this command has derived the job key from the project, so that the build products belong to its checkout.
-    /// Otherwise, all jobs with the key share them.
-    pub(crate) has_derived_key: bool,
+    pub(crate) lease_origin: LeaseOrigin,
+}
+
+/// Describes which command has acquired a lease, and how it chose the job key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseOrigin {
+    /// This command, with a key from the project. The build products then belong to its checkout.
+    DerivedKey,
+    /// This command, with the user's key. All jobs with that key share their build products.
+    ChosenKey,
+    /// Another command, which may have uploaded the project already.
+    Held,
 }
 
 impl JobFiles {
@@ -79,7 +88,7 @@ impl JobFiles {
         let results = fetch.iter().map(|typed| resolve_fetch_path(within, typed)).collect::<Result<_, _>>()?;
         let mut listing = project.as_ref().map(Project::list_files).transpose()?;
         listing.iter_mut().for_each(Listing::start_copying);
-        Ok(Self { project, listing, uploaded: None, results, began, no_cache: false, has_derived_key: false })
+        Ok(Self { project, listing, uploaded: None, results, began, no_cache: false, lease_origin: LeaseOrigin::Held })
     }
 
     pub(crate) fn project(&self) -> Option<&Project> {
@@ -96,21 +105,19 @@ impl JobFiles {
         self.results.iter().map(|path| path.as_os_str().as_bytes().to_vec()).collect()
     }
 
+    /// Returns `true` if no other command has uploaded a project under the lease.
+    fn is_first(&self) -> bool {
+        self.lease_origin != LeaseOrigin::Held || self.uploaded.as_ref().is_some_and(|(_, sent)| sent.is_first)
+    }
+
     /// Records where a lease's results belong, and when its project was first read.
     fn save_destination(&self, key: &LeaseKey) {
-        let is_first = self.uploaded.as_ref().is_none_or(|(_, sent)| sent.is_first);
-        if is_first
+        if self.is_first()
+            && (self.project.is_some() || !self.results.is_empty())
             && let Err(failure) = ResultDirectory::of_command(self.project(), self.began).save(key)
             && !self.results.is_empty()
         {
             print_note(format_args!("warning: cannot record where the results belong: {}", failure.message()));
-        }
-    }
-
-    /// Prepares for a later `remuda fetch` of a job without a project. An upload does so itself.
-    pub(crate) fn expect_later_fetch(&self, key: &LeaseKey) {
-        if self.project.is_none() && !self.results.is_empty() {
-            self.save_destination(key);
         }
     }
 
@@ -121,13 +128,16 @@ impl JobFiles {
         lease: &Lease,
         signals: &mut TerminationSignals,
     ) -> Result<Option<String>, Failure> {
-        let (Some(project), Some(listing)) = (&self.project, self.listing.take()) else { return Ok(None) };
+        let (Some(project), Some(listing)) = (&self.project, self.listing.take()) else {
+            self.save_destination(lease.key());
+            return Ok(None);
+        };
         listing.stop_copying();
 
         let began = Instant::now();
         let progress = Arc::new(Progress::default());
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: self.no_cache };
-        let checkout = if self.has_derived_key { project.checkout_id() } else { 0 };
+        let checkout = if self.lease_origin == LeaseOrigin::DerivedKey { project.checkout_id() } else { 0 };
         let mut upload = Upload::new(&listing, checkout, self.results());
         let sent = loop {
             let attempt = async |execution: &Execution, _| {
@@ -222,7 +232,7 @@ impl JobFiles {
             return Ok(());
         }
 
-        let is_first = self.uploaded.as_ref().is_some_and(|(_, sent)| sent.is_first);
+        let is_first = self.is_first();
         let directory = ResultDirectory::of_command(self.project(), self.began);
         let directory = if is_first { directory } else { directory.after_earlier_upload(lease.key()) };
         let destination =

@@ -63,15 +63,16 @@ find ~/.local/state/remuda/replaced -name app -exec cat {} + | sort
 #> old
 
 ## a file that the job has deleted is deleted and saved, unless it was changed here or not requested
-mkdir -p src/dir; for name in src/{dir/gone,edited,renamed} other; do echo $name > $name; done
-quiet remuda run . -d --fetch src -- sh -c 'rm -r src/dir src/edited other; mv src/renamed src/new'; echo mine > src/edited
-quiet remuda fetch --to .; find src other | sort | xargs
-#> other src src/dir src/dir/gone src/edited src/new src/renamed
+mkdir -p src/dir; for name in src/{dir/gone,edited,renamed,script} other; do echo $name > $name; done
+quiet remuda run . -d --fetch src -- sh -c 'rm -r src/dir src/edited src/script other; mv src/renamed src/new'; echo mine > src/edited
+chmod +x src/script; quiet remuda fetch --to .; find src other | sort | xargs
+#> other src src/dir src/dir/gone src/edited src/new src/renamed src/script
 remuda fetch; find src other | sort | xargs; cat "$(saved gone)"
 #> src/edited: was deleted by the job, but is kept because your version differs
-#> src/dir/gone: was deleted, as the job has deleted it; your version is in /{}
-#> src/renamed: was deleted, as the job has deleted it; your version is in /{}
-#> other src src/edited src/new
+#> src/script: was deleted by the job, but is kept because your version differs
+#> src/dir/gone: was deleted by the job; your version is in /{}
+#> src/renamed: was deleted by the job; your version is in /{}
+#> other src src/edited src/new src/script
 #> src/dir/gone
 
 ## a directory that the job has replaced by a file, and the reverse

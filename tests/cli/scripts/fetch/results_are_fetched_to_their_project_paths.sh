@@ -43,6 +43,10 @@ held 'remuda exec . -- sh -c "echo PASS > report; sleep 0.02"'; held 'remuda exe
 held 'remuda exec . -- sh -c "echo FAIL > report"; remuda exec --fetch report -- true'; cat report
 #> FAIL
 
+## a link to a file of the host is no earlier job's result
+remuda acquire --wait 20s -- remuda exec --fetch shell -- ln -s /bin/sh shell; cmp shell /bin/sh
+#> [exit 0]
+
 ## a link on the way (actions/upload-artifact#134)
 remuda run . --fetch b/release/app -- sh -c 'mkdir -p b/x86; echo app > b/x86/app; ln -s x86 b/release'
 cat b/release/app
