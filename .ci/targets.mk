@@ -189,6 +189,12 @@ chaos-mutants:
 
 ##@ More benchmarks; with a release build
 
+## Time each feature through each interface, next to a baseline; as root (AREAS='files story')
+bench-interfaces:
+	.ci/deps system
+	cargo build --release --bin remuda --bin remuda-supervisor
+	cluster/interfaces/run "$(TARGET)/release" $(AREAS)
+
 ## Measure returns, failover and idle cost (FIGURES='--kills 30')
 bench-returns: deps
 	cargo build --release --workspace --bins
@@ -236,4 +242,4 @@ optimized:
 .PHONY: test-long check-docs check-macos golden deps demo-operations test-clusters test-upgrades \
   test-cleanup test-vm test-console test-runners test-roots test-release test-package test-containers test-kubernetes \
   test-deployments test-mutants test-raft-mutants fuzz fuzz-guided chaos-soak chaos-bugs chaos-coverage chaos-mutants \
-  bench-returns bench-growth bench-jobs bench-hosts bench-projects bench-relay bench-delete optimized
+  bench-interfaces bench-returns bench-growth bench-jobs bench-hosts bench-projects bench-relay bench-delete optimized
