@@ -21,7 +21,7 @@ use super::files::{self, ProjectTree, is_in_git_directory, parent_of};
 use super::index::{FileHashEntry, FileHashIndex, FileStatSnapshot, HashedFiles, SigningKey, finalize_content_hash};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{FILES_MAX, ProjectLocation, groups, protocol_error, repository, shorten_path_list, sweep};
-use crate::dates::Dates;
+use crate::dates::{self, Dates};
 use crate::stage::{self, StagingDirectory};
 use crate::{Report, as_path, is_below, with_path};
 
@@ -110,7 +110,12 @@ pub(crate) fn receive(
     let outcome = receive_changes().and_then(|done| {
         let mut outcome = ProjectOutcome::default();
         if is_first_sync {
-            outcome = sweep::remove_stray_files(&location.folder, &incoming.files, &done)?;
+            let needs_rebuild;
+            (outcome, needs_rebuild) =
+                sweep::remove_stray_files(&location.folder, &incoming.files, &done, origin.is_some())?;
+            if needs_rebuild {
+                incoming.date_all_files()?;
+            }
         } else {
             incoming.remove_former_directories(&removed, report);
         }
@@ -238,12 +243,23 @@ impl IncomingProject {
         self.received.iter().for_each(|file| self.dates.add(file.rank, self.tree.path(&file.path)));
         std::mem::take(&mut self.dates).apply()?;
 
-        for file in &self.received {
+        for file in std::mem::take(&mut self.received) {
             let stamp = self.tree.metadata(&file.path)?.as_ref().map(FileStatSnapshot::of);
             let known = self.files.get_mut(&file.path);
             known.into_iter().for_each(|known| (known.stamp, known.sender_time) = (stamp, file.sender_time));
         }
         Ok(())
+    }
+
+    /// Gives all project files the present time, in the sender's order.
+    fn date_all_files(&mut self) -> io::Result<()> {
+        let rank_of = dates::ranks(self.files.values().map(|known| known.sender_time).collect());
+        for (path, FileHashEntry { sender_time, .. }) in self.files.clone() {
+            if sender_time.is_some() {
+                self.touch(ProjectFile { path, rank: rank_of(&sender_time), sender_time, ..ProjectFile::default() })?;
+            }
+        }
+        self.date_received_files()
     }
 
     /// Calls `make` to create a file, symlink or directory at `path`, replacing whatever is at that path or blocks one

@@ -15,7 +15,7 @@ use super::reuse::{self, PreviousJob};
 use super::snapshot::{ListedFile, Snapshot};
 use super::stream::{SyncStreamReader, SyncStreamWriter};
 use super::{FILES_MAX, groups, protocol_error};
-use crate::{as_path, dates, pattern};
+use crate::{as_path, dates, pattern, shown};
 
 /// The progress of a sync in bytes of file contents, which another thread may read.
 #[derive(Debug, Default)]
@@ -131,6 +131,8 @@ pub fn send(
     let Part::Outcome(mut outcome) = from.next()? else { return Err(protocol_error("expected the sync's outcome")) };
 
     previous.replace(&summary, removal.is_some());
+    let unignored = Some(as_path(&outcome.unignored)).filter(|path| !path.as_os_str().is_empty()).map(shown);
+    let emptied = emptied.or(unignored.map(|path| format!("the previous job left {path}, which is not ignored")));
     outcome.removed_directories.retain(|_| emptied.is_none());
     Ok(Sent { outcome, emptied, ..sent })
 }

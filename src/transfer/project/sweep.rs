@@ -9,13 +9,15 @@
 //!
 //! * In a project directory, only a `.gitignore` that belongs to the project applies, so one left by a job protects
 //!   nothing. In other directories, a `.gitignore` applies if it is itself kept.
+//! * Products are never kept without a file on which they may rely, such as the dependency list that a compiler writes.
 //! * No pattern protects the `.git` of a project directory, so a job's hooks and settings never reach the next job.
 
 use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use remuda_wire::agent::v1::{ProjectDone, ProjectOutcome};
 
@@ -39,15 +41,18 @@ struct StrayFileSweep<'a> {
     /// Git's ignore patterns, or `None` if they keep nothing.
     git: Option<GitRules>,
     outcome: ProjectOutcome,
+    /// The modification time and path of the oldest file that has been removed.
+    oldest_removed: Option<(SystemTime, Vec<u8>)>,
 }
 
-/// Removes everything below `root` that is neither one of `files` nor kept by `request`, and returns what it removed
-/// and kept.
+/// Removes everything below `root` that is neither one of `files` nor kept by `request`. `is_reused` says whether the
+/// directory is an earlier job's. Returns what was removed and kept, and `true` if everything has to be built again.
 pub(super) fn remove_stray_files(
     root: &Path,
     files: &HashedFiles,
     request: &ProjectDone,
-) -> io::Result<ProjectOutcome> {
+    is_reused: bool,
+) -> io::Result<(ProjectOutcome, bool)> {
     let mut sweep = StrayFileSweep {
         top: &fs::canonicalize(root)?,
         files,
@@ -55,9 +60,11 @@ pub(super) fn remove_stray_files(
         rules: Rules::default(),
         git: None,
         outcome: ProjectOutcome::default(),
+        oldest_removed: None,
     };
     // There are no rules yet, so nothing protects an earlier job's results.
     request.results.iter().try_for_each(|pattern| sweep.sweep_matches(as_path(pattern)))?;
+    let oldest_result = sweep.oldest_removed.take();
     sweep.outcome = ProjectOutcome::default();
 
     for file in &request.ignore_files {
@@ -65,10 +72,36 @@ pub(super) fn remove_stray_files(
     }
     sweep.git = request.git.then(|| GitRules::new(root, &request.excludes));
     sweep.sweep_directory(b"", 0)?;
-    Ok(ProjectOutcome {
-        removed_directories: shorten_path_list(sweep.outcome.removed_directories),
-        kept: shorten_path_list(sweep.outcome.kept),
-    })
+
+    let ProjectOutcome { removed_directories, mut kept, mut unignored } = std::mem::take(&mut sweep.outcome);
+    let stray = sweep.oldest_removed.take().filter(|_| is_reused);
+    if let Some((_, path)) = stray.clone().filter(|_| !kept.is_empty()) {
+        (sweep.rules, sweep.git) = (Rules::default(), None);
+        sweep.sweep_directory(b"", 0)?;
+        (kept, unignored) = (Vec::new(), path);
+    }
+
+    let kept_places = kept.iter().map(|path| root.join(as_path(path))).collect();
+    let needs_rebuild = stray.is_some() || oldest_result.is_some_and(|(time, _)| has_stamp_since(kept_places, time));
+    let (removed_directories, kept) = (shorten_path_list(removed_directories), shorten_path_list(kept));
+    Ok((ProjectOutcome { removed_directories, kept, unignored }, needs_rebuild))
+}
+
+/// Returns `true` if an empty file at or below these paths is no older than `time`. It may be the stamp of a step that
+/// wrote a file at that time, and would then keep `make` from writing that file again.
+fn has_stamp_since(mut pending: Vec<PathBuf>, time: SystemTime) -> bool {
+    while let Some(path) = pending.pop() {
+        match path.symlink_metadata() {
+            Ok(found) if found.is_dir() => {
+                pending.extend(fs::read_dir(path).into_iter().flatten().flatten().map(|it| it.path()))
+            }
+            Ok(found) if found.is_file() && found.len() == 0 && found.modified().is_ok_and(|it| it >= time) => {
+                return true;
+            }
+            _ => {}
+        }
+    }
+    false
 }
 
 impl StrayFileSweep<'_> {
@@ -135,11 +168,13 @@ impl StrayFileSweep<'_> {
 
         let is_kept = if self.is_ignored(as_path(&path), is_directory) {
             true
-        } else if is_directory && depth < MAX_SWEEP_DEPTH && self.git.is_some() {
+        } else if is_directory && depth < MAX_SWEEP_DEPTH {
             self.sweep_directory(&path, depth + 1)?;
             // The directory stays if anything in it was kept.
             fs::remove_dir(&place).is_err()
         } else {
+            let time = place.symlink_metadata().and_then(|found| found.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
+            self.oldest_removed = self.oldest_removed.take().into_iter().chain([(time, path.clone())]).min();
             remove().map(|()| false)?
         };
 

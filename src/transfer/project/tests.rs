@@ -195,7 +195,8 @@ fn keeps_ignored_files_and_the_mtime_of_unchanged_files() {
         fs::write(pair.path(path), text).unwrap();
     }
     pair.sync();
-    let left = ["a.o", "target/debug/app", ".venv/.gitignore", ".venv/lib/x.py", "core", "new/deep/file"];
+    let left = ["a.o", "target/debug/app", ".venv/.gitignore", ".venv/lib/x.py"];
+    fs::create_dir_all(pair.path("there/new/deep")).unwrap();
     for path in left.map(|path| pair.path("there").join(path)) {
         fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, "*\n")).unwrap();
     }
@@ -205,9 +206,10 @@ fn keeps_ignored_files_and_the_mtime_of_unchanged_files() {
     let outcome = ProjectOutcome {
         removed_directories: vec!["new".into()],
         kept: vec![".venv".into(), "a.o".into(), "target".into()],
+        unignored: Vec::new(),
     };
     assert_eq!(pair.sync(), Sent { files: 3, changed: 1, bytes: 1, outcome, is_first: true, ..Sent::default() });
-    assert_eq!(left.map(|path| pair.path("there").join(path).exists()), [true, true, true, true, false, false]);
+    assert_eq!(left.map(|path| pair.path("there").join(path).exists()), [true; 4]);
     assert!(!pair.path("there/new").exists());
     assert!(times()[0] == before[0] && times()[1] > before[1]);
 }
@@ -345,7 +347,8 @@ fn a_touched_file_becomes_newer_than_the_products_once() {
 #[test]
 fn reuses_only_a_directory_that_can_be_vouched_for() {
     type Change = fn(&SyncFixture, &mut ProjectOrigin) -> io::Result<()>;
-    let cases: [(Change, _); 9] = [
+    let cases: [(Change, _); 10] = [
+        (|pair, _| fs::write(pair.path("there/a.d"), ""), Some("left a.d, which is not ignored")),
         (|pair, _| fs::write(pair.path("here/new"), ""), None),
         (|pair, _| fs::remove_file(pair.path("there/a")), None),
         (|pair, _| fs::remove_file(pair.path("here/a")), Some("a was removed")),

@@ -31,7 +31,7 @@ remuda run --job-label job-key=shop . -- ls
 
 ## without git, .gitignore still applies
 rm -rf .git; echo '*.o' > .gitignore; touch local.o
-remuda run . -- sh -c 'touch built.o stray; mkdir venv; echo "*" > venv/.gitignore'; remuda run . -- ls -m
+remuda run . -- sh -c 'touch built.o; mkdir venv; echo "*" > venv/.gitignore'; remuda run . -- ls -m
 #> README, built.o, venv
 
 ## the first upload keeps the ignored files that the lease itself has received
@@ -48,3 +48,15 @@ remuda run -n . -- sh -c "$job" > ../out & when 'grep up ../out'; kill $!; wait 
 #> README
 remuda run . -- sh -c 'touch whole.o; false'; remuda run . -- ls -m
 #> README, whole.o
+
+## products go with a list of their dependencies that is not ignored
+printf 'a.o:\n\t@cp a.h a.o; echo "a.o: a.h" > a.d\n-include a.d\n' > Makefile; echo '*.o' > .gitignore
+for text in old newer; do echo $text > a.h; remuda run . -- sh -c 'make -s; cat a.o'; done
+#> old
+#> remuda: the job starts in an empty directory, because the previous job left a.d, which is not ignored
+#> newer
+
+## a stamp does not keep a deleted result from being written again
+printf '.tested: README\n\t@cp README report; touch $@\n' > Makefile; printf '.tested\nreport\n' > .gitignore
+remuda run . -- make -s; remuda run . --fetch report -- make -s; cat report
+#> x
