@@ -21,6 +21,7 @@
 //!                  out, err, in    streams (see spool)      work, home, run, tmp, var-tmp    the job's directories
 //!                  order       a stream that says how out and err were interleaved
 //!                  detached.json   the lease's secret, if the agent renews and returns the lease
+//!                  results.json    the files to keep for a client; ended: they are being collected
 //!                  usage.json  the job's CPU time and peak memory, once a command has run for a second
 //!                  rooms.json, namespaces      what later executions share with the first
 //! ```
@@ -92,7 +93,7 @@ pub(crate) mod usage;
 use spec::ExecutionSpec;
 
 pub(crate) use changes::Changes;
-pub(crate) use close_lease::{close_lease, is_lease_closed};
+pub(crate) use close_lease::{close_lease, is_lease_closed, mark_lease_ended};
 pub(crate) use deadlines::MIN_GRACE_PERIOD;
 pub(crate) use deadlines::TimeLimit;
 pub(crate) use executions::remove_output;

@@ -2,7 +2,7 @@
 //! fetched them.
 //!
 //! The results are the output of one more command under the lease, which runs as the job's user and sees the job's
-//! files. When a detached job ends by itself, `worker::execution::detached` starts that command. When the lease ends first, or
+//! files. When a detached job ends by itself, `worker::execution::detached` starts that command. Otherwise, or if
 //! the agent ends its jobs, [`end_job_and_collect_results`] does, just before the lease is closed to new commands:
 //!
 //! ```text
@@ -36,15 +36,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) fn job_awaiting_results(lease: &LeasePaths) -> Option<DetachedJob> {
     let job = DetachedJob::read_any(lease).filter(|job| !job.results.is_empty())?;
     (lease.roots().host().archives_job_output() && !supervisor::is_lease_closed(lease)).then_some(job)
-}
-
-/// Returns `true` if any command of a lease is still running, apart from the one that collects its results.
-pub(crate) fn has_running_command(lease: &LeasePaths) -> bool {
-    let mut commands = supervisor::executions::list_executions(lease).into_iter();
-    commands.any(|command| {
-        command.execution_id() != Some(RESULTS_EXECUTION_ID)
-            && matches!(supervisor::execution_state(&command), Ok(ExecutionState::Running { .. }))
-    })
 }
 
 /// Ends the job's processes, so that its result files no longer change. The agent then collects those files with a
@@ -84,6 +75,11 @@ pub(crate) async fn end_job_and_collect_results(
     cancel: &CancellationToken,
 ) -> StepTally {
     let Some(job) = job_awaiting_results(lease) else { return StepTally::default() };
+    if let Err(error) = supervisor::mark_lease_ended(lease) {
+        // The job's exit would look like its own. Without results, the `stop` step ends it properly.
+        tracing::warn!(worker = lease.roots().worker(), epoch = lease.epoch(), %error, "cannot collect a job's results");
+        return StepTally::default();
+    }
     let time_left = || deadline.saturating_duration_since(Instant::now());
     let tally = end_job(lease, processes::grace_within(grace, time_left()), cancel).await;
     match run_results_command(lease, job, &StepControl::new(time_left() / 2, cancel)).await {

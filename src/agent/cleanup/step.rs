@@ -15,7 +15,6 @@ use remuda_wire::v1::step_result::Outcome;
 use remuda_wire::v1::{CleaningPlan, Step, StepResult};
 
 use super::{RunContext, caches, files, ipc, limits, marker, owned_files, reset, results, sockets, unmount};
-use crate::directories::caches::mark_interrupted;
 use crate::host::job_access::HostWriteAccess;
 use crate::host::last_job::{self, JobStart};
 use crate::os::mounts::Stacks;
@@ -133,13 +132,12 @@ pub(super) async fn run_step(step: &Step, concurrent: bool, context: RunContext<
     FinishedStep { result, shared: total.shared }
 }
 
-/// Records which jobs are about to be stopped, and collects the result files that the worker's last job still has.
+/// Collects the result files of the worker's last job, unless they have been collected or fetched.
 async fn collect_results(RunContext { plan, target, deadline, cancel, .. }: RunContext<'_>) -> StepTally {
-    let epochs = target.roots.epochs().unwrap_or_default().into_iter().rev();
-    let leases: Vec<_> = epochs.filter(|epoch| *epoch <= target.run).map(|epoch| target.roots.lease(epoch)).collect();
-    leases.iter().filter(|lease| results::has_running_command(lease)).for_each(mark_interrupted);
-
-    let Some(lease) = leases.into_iter().find(|lease| results::job_awaiting_results(lease).is_some()) else {
+    let epochs = target.roots.epochs().unwrap_or_default();
+    let mut leases =
+        epochs.into_iter().rev().filter(|epoch| *epoch <= target.run).map(|epoch| target.roots.lease(epoch));
+    let Some(lease) = leases.find(|lease| results::job_awaiting_results(lease).is_some()) else {
         return StepTally::default();
     };
     let grace = crate::processes::duration_or(plan.stop_grace.as_ref(), limits::DEFAULT_STEP_TIMEOUT);

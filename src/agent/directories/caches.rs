@@ -42,6 +42,7 @@ use serde::{Deserialize, Serialize};
 use crate::host::{JOB_OUTCOME_FILE, LeasePaths, WorkerPaths};
 use crate::os::{process, record};
 use crate::supervisor::ExecutionState;
+use crate::supervisor::commands::RESULTS_EXECUTION_ID;
 use crate::supervisor::executions::list_executions;
 use crate::{failpoint, sandbox, supervisor};
 
@@ -81,7 +82,7 @@ const INDEX_LOST_MARKER: &str = "index-lost";
 /// A marker file in the cache of a running job. It means that the working directory came from the cache, and that
 /// nothing but project syncs has run in it since. It contains the value of `transfer::ORIGIN_VARIABLE`.
 const PROJECT_UNUSED_MARKER: &str = "project-unused";
-/// A marker file in the cache of a running job, which is deleted when the job is told to stop.
+/// A marker file in the cache of a running job, which is deleted when a client tells a command to stop.
 const UNINTERRUPTED_MARKER: &str = "uninterrupted";
 /// The directory in the cache store that holds entries awaiting deletion.
 pub(crate) const TRASH_DIRECTORY: &str = "trash";
@@ -256,7 +257,7 @@ pub(crate) fn project_origin(lease: &LeasePaths) -> String {
     fs::read_to_string(leased_cache_path(lease).join(PROJECT_UNUSED_MARKER)).unwrap_or_default()
 }
 
-/// Records that a job is about to be told to stop, so that the next job does not trust its products.
+/// Records that a client is about to tell a command to stop, so that the next job does not trust its products.
 pub(crate) fn mark_interrupted(lease: &LeasePaths) {
     // If the cache is unusable, it is not stored either.
     let _ = fs::remove_file(leased_cache_path(lease).join(UNINTERRUPTED_MARKER));
@@ -269,12 +270,14 @@ fn has_ended_by_itself(lease: &LeasePaths) -> bool {
         // A shell reports a child's death by a signal as a status above 128.
         Ok(ExecutionState::Ended(exit)) => {
             !(129..=192).contains(&exit.shell_status())
+                && exit.stopped == Some(false)
                 && exit.exceeded_timeout.is_none()
                 && exit.out_of_memory.is_none()
         }
         _ => false,
     };
-    leased_cache_path(lease).join(UNINTERRUPTED_MARKER).exists() && list_executions(lease).iter().all(has_ended)
+    let mut commands = list_executions(lease).into_iter().filter(|it| it.execution_id() != Some(RESULTS_EXECUTION_ID));
+    leased_cache_path(lease).join(UNINTERRUPTED_MARKER).exists() && commands.all(|command| has_ended(&command))
 }
 
 /// Updates a lease's cache for a command that is about to start, and does nothing if there is none. `project` is the

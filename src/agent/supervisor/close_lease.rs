@@ -18,6 +18,9 @@ use rustix::io::Errno;
 use crate::host::LeasePaths;
 use crate::os::mounts;
 
+/// The file that [`mark_lease_ended`] creates in the lease's directory.
+pub(super) const ENDED_MARKER: &str = "ended";
+
 /// Prevents new commands from starting under this lease. Afterwards, each of its commands either has a supervisor
 /// process recorded on disk or will never start.
 ///
@@ -56,6 +59,11 @@ pub(crate) fn close_lease(lease: &LeasePaths) -> io::Result<bool> {
         Ok(_) | Err(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Ok(true),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Records that a lease has ended, although it stays open for the command that collects its results.
+pub(crate) fn mark_lease_ended(lease: &LeasePaths) -> io::Result<()> {
+    super::reserve_marker_file(&lease.folder().join(ENDED_MARKER), &lease.folder().join("stop.ready"))
 }
 
 /// Returns `true` once [`close_lease`] has closed the lease.

@@ -382,7 +382,7 @@ impl Supervisor {
     }
 
     fn has_lease_ended(&self) -> bool {
-        self.lease.join("stop").exists()
+        ["stop", super::close_lease::ENDED_MARKER].iter().any(|marker| self.lease.join(marker).exists())
     }
 
     fn expect_reader(&mut self, is_expected: bool) {

@@ -88,7 +88,8 @@ remuda acquire --wait 20s -- sh -c 'remuda exec . -- true; touch later; remuda e
 #> later, d.o, a.o
 
 ## a lease that expires before the fetch
-remuda run . --job asleep --ttl 2s --fetch out -- sh -c 'echo kept > out; echo up; sleep 600' > ../up 2> ../errors & run=$!
+remuda run . --job asleep --ttl 2s --fetch out -- \
+  sh -c 'trap "echo kept > out; exit 0" TERM; echo up; sleep 600 & wait' > ../up 2> ../errors & run=$!
 when '[ -s ../up ]'; kill -STOP $run; when 'remuda jobs asleep | grep -i expired'; kill -CONT $run; wait $run
 #> [exit 125]
 grep -m 1 -o 'remuda fetch asleep' ../errors; remuda fetch asleep; cat out

@@ -57,6 +57,6 @@ for text in old newer; do echo $text > a.h; remuda run . -- sh -c 'make -s; cat 
 #> newer
 
 ## a stamp does not keep a deleted result from being written again
-printf '.tested: README\n\t@cp README report; touch $@\n' > Makefile; printf '.tested\nreport\n' > .gitignore
+printf 'tested: README\n\t@cp README report; touch $@\n' > Makefile; printf 'tested\nreport\n' > .gitignore
 remuda run . -- make -s; remuda run . --fetch report -- make -s; cat report
 #> x
