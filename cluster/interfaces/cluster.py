@@ -6,9 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import remuda
+from case import Action
 from remuda_testbed.dev import Dev
 
-from case import Action
+# The start of a command that leases a worker for the job `$job`, and enters it.
+ENTER = "remuda enter $(remuda acquire --job $job --ttl 1m --wait 1m -o json | jq -r .lease.worker) --job $job"
 
 
 class Cluster(Dev):
@@ -20,7 +22,10 @@ class Cluster(Dev):
         self.is_secure = is_secure
         self.options: dict[str, Any] = {}
         if is_secure:
-            self.options = {"ca": self.environment["REMUDA_CACERT"], "token_file": self.environment["REMUDA_TOKEN_FILE"]}
+            self.options = {
+                "ca": self.environment["REMUDA_CACERT"],
+                "token_file": self.environment["REMUDA_TOKEN_FILE"],
+            }
         self.client = self.enter_context(remuda.connect(",".join(self.endpoints), **self.options))
 
     def label(self, interface: str) -> str:

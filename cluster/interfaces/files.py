@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 
 import remuda
-
 from case import Case
 from cluster import Cluster, clusters
 
@@ -52,11 +51,15 @@ def copy_cases(cluster: Cluster, name: str) -> Iterator[Case]:
 
         up = cluster.timed(f"cd copy; {cp} ../tree :", f"{empty}; cd copy; {run} -- rm -rf tree")
         yield Case(f"{name}, upload", cluster.label("`remuda cp`"), up, *tar)
-        yield Case(f"{name}, upload", cluster.label("Python"), partial(upload, worker, cluster.directory / "tree"), *tar)
+        yield Case(
+            f"{name}, upload", cluster.label("Python"), partial(upload, worker, cluster.directory / "tree"), *tar
+        )
 
         down = cluster.timed(f"cd copy; {cp} :tree .", empty)
         yield Case(f"{name}, download", cluster.label("`remuda cp`"), down, *tar)
-        yield Case(f"{name}, download", cluster.label("Python"), partial(download, worker, cluster.directory / "copy"), *tar)
+        yield Case(
+            f"{name}, download", cluster.label("Python"), partial(download, worker, cluster.directory / "copy"), *tar
+        )
         fetch = cluster.timed(f"cd copy; {run} --fetch tree -- true", empty)
         yield Case(f"{name}, download", cluster.label("`--fetch`"), fetch, "`remuda cp`", down, target=1.3)
 
@@ -67,7 +70,9 @@ def project_cases(cluster: Cluster, name: str) -> Iterator[Case]:
     idle = "remuda run --pool default/w-1 --wait-clean -- true"
     first = cluster.timed(f"{run} --no-cache -- true", f"rm -rf cache; {idle}")
     yield Case(f"{name}, first upload", interface, first, "`cp -au`", cluster.timed(update, "rm -rf copy"))
-    yield Case(f"{name}, unchanged", interface, cluster.timed(f"{run} -- true", idle), "`cp -au`", cluster.timed(update))
+    yield Case(
+        f"{name}, unchanged", interface, cluster.timed(f"{run} -- true", idle), "`cp -au`", cluster.timed(update)
+    )
 
 
 def cases() -> Iterator[Case]:

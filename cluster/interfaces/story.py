@@ -8,11 +8,11 @@ from functools import partial
 from pathlib import Path
 
 import grpc
-from remuda import aio
-from remuda.v1 import lease_pb2
 
 from case import Case
-from cluster import Cluster, clusters
+from cluster import ENTER, Cluster, clusters
+from remuda import aio
+from remuda.v1 import lease_pb2
 
 SIZES = (1, 50)
 
@@ -25,14 +25,18 @@ class Stubs:
         endpoint = cluster.endpoints[cluster.leader() - 1]
         self._metadata: tuple[tuple[str, str], ...] = ()
         if cluster.is_secure:
-            channel = grpc.secure_channel(endpoint, grpc.ssl_channel_credentials(Path(cluster.options["ca"]).read_bytes()))
+            channel = grpc.secure_channel(
+                endpoint, grpc.ssl_channel_credentials(Path(cluster.options["ca"]).read_bytes())
+            )
             self._metadata = (("authorization", f"Bearer {Path(cluster.options['token_file']).read_text().strip()}"),)
         else:
             channel = grpc.insecure_channel(endpoint)
         self._channel = cluster.enter_context(channel)
 
     def _call(self, method: str, request: bytes) -> bytes:
-        call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(f"/remuda.v1.LeaseService/{method}")
+        call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self._channel.unary_unary(
+            f"/remuda.v1.LeaseService/{method}"
+        )
         return call(request, metadata=self._metadata)
 
     def cycle(self, count: int) -> None:
@@ -40,8 +44,12 @@ class Stubs:
         for _ in range(count):
             job = uuid.uuid4().hex
             acquire = lease_pb2.AcquireWorkerRequest(pool="pools/default", job_id=job, wait={"seconds": 60})
-            lease = lease_pb2.AcquireWorkerResponse.FromString(self._call("AcquireWorker", acquire.SerializeToString())).lease
-            give_back = lease_pb2.ReturnWorkerToPoolRequest(worker=lease.worker, job_id=job, epoch=lease.epoch, work_stopped=True)
+            lease = lease_pb2.AcquireWorkerResponse.FromString(
+                self._call("AcquireWorker", acquire.SerializeToString())
+            ).lease
+            give_back = lease_pb2.ReturnWorkerToPoolRequest(
+                worker=lease.worker, job_id=job, epoch=lease.epoch, work_stopped=True
+            )
             self._call("ReturnWorkerToPool", give_back.SerializeToString())
 
 
@@ -93,14 +101,13 @@ def lease_cases(cluster: Cluster) -> Iterator[Case]:
 
 def job_cases(cluster: Cluster) -> Iterator[Case]:
     """Yield the cases that run `true`."""
-    enter = 'worker=$(remuda acquire --job $job --ttl 1m --wait 1m -o json | jq -r .lease.worker); remuda enter "$worker" --job $job'
     for count in SIZES:
         baseline = ("Local processes", partial(local_commands, count))
         each = f"for job in $(seq -f $RANDOM-%g {count}); do"
 
         name = f"Jobs, {count} in a row"
         yield Case(name, cluster.label("`remuda run`"), cluster.timed(f"{each} remuda run -- true; done"), *baseline)
-        yield Case(name, cluster.label("`remuda enter`"), cluster.timed(f"{each} {enter} -- true; done"), *baseline)
+        yield Case(name, cluster.label("`remuda enter`"), cluster.timed(f"{each} {ENTER} -- true; done"), *baseline)
         yield Case(name, cluster.label("Python"), partial(python_cycles, cluster, count, "true"), *baseline)
         detached = f"{each} remuda logs -f $(remuda run --detach -- true); done"
         yield Case(name, cluster.label("`--detach` and `logs -f`"), cluster.timed(detached), *baseline)

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from case import Case
-from cluster import Cluster, clusters
+from cluster import ENTER, Cluster, clusters
 
 MEGABYTES = (10, 300)
 LINES = (500, 5000)
@@ -36,11 +36,10 @@ def feed(run: Any, data: bytes) -> None:  # noqa: ANN401
 
 def command_line_cases(cluster: Cluster) -> Iterator[Case]:
     """Yield the cases that compare the command line with a local pipe."""
-    enter = "job=$RANDOM; remuda enter $(remuda acquire --job $job --ttl 1m --wait 1m -o json | jq -r .lease.worker) --job $job"
     for megabytes in MEGABYTES:
         write, check = f"head -c {megabytes}MB /dev/zero", f"grep -x {megabytes}000000"
         baseline = ("A pipe", cluster.timed(f"{write} | wc -c | {check}"))
-        for interface, start in [("`remuda run`", "remuda run"), ("`remuda enter`", enter)]:
+        for interface, start in [("`remuda run`", "remuda run"), ("`remuda enter`", f"job=$RANDOM; {ENTER}")]:
             output = cluster.timed(f"{start} -- {write} | wc -c | {check}")
             yield Case(f"Output of {megabytes} MB", cluster.label(interface), output, *baseline)
         given = cluster.timed(f"{write} | remuda run -- wc -c | {check}")
@@ -60,7 +59,9 @@ def python_cases(cluster: Cluster) -> Iterator[Case]:
             yield Case(f"Input of {megabytes} MB", python, ours, "`subprocess.run`", theirs)
         for count in LINES:
             remote, local = (partial(write_lines, start, count) for start in (worker.start, subprocess.Popen))
-            yield Case(f"Write {count:,} lines", python, remote, "`Popen`", local, target=5 if count == LINES[-1] else None)
+            yield Case(
+                f"Write {count:,} lines", python, remote, "`Popen`", local, target=5 if count == LINES[-1] else None
+            )
 
 
 def cases() -> Iterator[Case]:
