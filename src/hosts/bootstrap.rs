@@ -39,6 +39,7 @@ impl MachineTemplate {
         let mut specs = Value::Object(self.extra_specs.clone());
         specs[SCRIPTS_KEY][JOIN_SCRIPT_NAME] = BASE64.encode(self.join_script(name, invite)).into();
         specs["runner_install_template"] = BASE64.encode("#!/bin/sh\nexit 0\n").into();
+        let runner_arch = if self.arch == "amd64" { "x64" } else { self.arch };
         json!({
             "name": name,
             "pool_id": fleet_id,
@@ -48,16 +49,9 @@ impl MachineTemplate {
             "flavor": self.flavor,
             "extra_specs": specs,
             // Providers insist on these, although nothing uses them.
-            "tools": [
-                {"os": "linux", "architecture": self.arch_of_runner(), "filename": "none", "download_url": "none"}
-            ],
+            "tools": [{"os": "linux", "architecture": runner_arch, "filename": "none", "download_url": "none"}],
             "instance-token": "none",
         })
-    }
-
-    /// Returns the machine's CPU architecture as GitHub Actions runners name it: `x64` or `arm64`.
-    fn arch_of_runner(&self) -> &'static str {
-        if self.arch == "amd64" { "x64" } else { self.arch }
     }
 
     /// Returns the script with which a machine joins the cluster as the host `name`. Names and labels contain nothing

@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::bootstrap::MachineTemplate;
 use crate::machine::Machine;
-use crate::plan::Drain;
 use crate::provider::Provider;
 use crate::reconciler::{Action, Listing, Reconciler};
 
@@ -202,15 +201,12 @@ impl Controller {
 
     /// Asks the cluster to drain a host, and stores the new etag in `fleet`. The cluster refuses if `fleet.etag` is
     /// outdated, because the decision was then based on stale data.
-    async fn drain_host(&self, fleet: &mut v1::Fleet, drain: Drain) -> Result<(), Error> {
+    async fn drain_host(&self, fleet: &mut v1::Fleet, drain: v1::DrainHostRequest) -> Result<(), Error> {
         let request = v1::DrainHostRequest {
             pool: self.settings.pool.clone(),
-            host: drain.host.clone(),
             etag: fleet.etag.clone(),
-            reason: drain.reason.clone(),
             actor: self.settings.actor.clone(),
-            keep_results: drain.keep_results,
-            machine_gone: drain.machine_gone,
+            ..drain.clone()
         };
         fleet.etag = self.settings.write(request).await?.etag;
         tracing::info!(host = drain.host, reason = drain.reason, "draining a host");

@@ -4,8 +4,8 @@
 //! Neither silence nor a listing is proof on its own: networks fail, and some providers print an empty list when their
 //! cloud returns an error. A machine is lost when both agree.
 //!
-//! An operator's hold protects a machine for as long as it exists, even if it is stopped. Such a machine may be silent
-//! for days, so it is lost only once every listing has lacked it for the pool's boot timeout.
+//! An operator's hold or an unread result protects a machine for as long as it exists, even if it is stopped. It is
+//! lost only once every listing has lacked it for the pool's boot timeout, unless they also did while its agent ran.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +20,9 @@ use crate::machine::{Machine, Status};
 /// The number of consecutive machine lists from the provider that must show a problem before it is believed. A single
 /// list may be out of date.
 const LISTINGS_TO_CONFIRM: u32 = 2;
+
+/// The time within which the cluster notices that a deleted machine's agent is gone.
+const MAX_DISCONNECT_DELAY: Duration = Duration::from_secs(60);
 
 /// Maps a host's name to the number of consecutive machine lists in which a condition held, such as its machine being
 /// absent.
@@ -36,6 +39,8 @@ pub(crate) struct Inventory {
     listed_at: Duration,
     /// The hosts whose agents are connected although the provider does not list their machines.
     omitted: Streaks,
+    /// The first and last time at which each host was in `omitted`, unless the provider has listed it since.
+    omitted_during: BTreeMap<String, (Duration, Duration)>,
     /// A machine in the provider's list whose name does not have the format that Remuda gives to the hosts that it
     /// creates.
     unknown: Option<Machine>,
@@ -49,6 +54,11 @@ impl Inventory {
         let is_listed = |host: &Host| listed.contains(host.name.as_str());
 
         self.omitted = extend_streaks(&self.omitted, pool, |host| host.silent_for.is_none() && !is_listed(host));
+        self.omitted_during.retain(|name, _| pool.hosts.iter().any(|host| host.name == *name && !is_listed(host)));
+        for host in self.omitted.keys() {
+            self.omitted_during.entry(host.clone()).or_insert((now, now)).1 = now;
+        }
+
         let is_complete = self.omitted.is_empty();
         self.down = extend_streaks(&self.down, pool, |host| {
             host.silent_for.is_some() && !alive.contains(host.name.as_str()) && (is_complete || is_listed(host))
@@ -56,7 +66,9 @@ impl Inventory {
 
         let existing = machines.iter().filter(|machine| !matches!(machine.status, Status::Deleting | Status::Deleted));
         let existing: BTreeSet<&str> = existing.map(|machine| machine.name.as_str()).collect();
-        let absent = self.down.keys().filter(|host| !existing.contains(host.as_str()));
+        let is_overlooked =
+            |host: &str| self.omitted_during.get(host).is_some_and(|(from, to)| *from + MAX_DISCONNECT_DELAY < *to);
+        let absent = self.down.keys().filter(|host| !existing.contains(host.as_str()) && !is_overlooked(host));
         self.absent_since = absent.map(|host| (host.clone(), *self.absent_since.get(host).unwrap_or(&now))).collect();
         self.listed_at = now;
 
@@ -65,12 +77,13 @@ impl Inventory {
     }
 
     /// Returns the names of the hosts whose agents are unresponsive and whose machines have stopped or no longer exist.
-    /// A host that an operator holds is included only if its machine no longer exists.
+    /// A host that is held or has unread results is included only if its machine no longer exists.
     pub(crate) fn lost_hosts(&self, pool: &ListHostsResponse) -> BTreeSet<&str> {
         let boot_timeout = duration(pool.settings.unwrap_or_default().boot_timeout).unwrap_or_default();
         let is_gone = |host: &str| self.absent_since.get(host).is_some_and(|at| *at + boot_timeout <= self.listed_at);
-        let held: BTreeSet<&str> = pool.hosts.iter().filter(|host| host.held).map(|host| host.name.as_str()).collect();
-        confirmed(&self.down).filter(|host| !held.contains(host) || is_gone(host)).collect()
+        let kept = pool.hosts.iter().filter(|host| host.held || host.results_kept_for.is_some());
+        let kept: BTreeSet<&str> = kept.map(|host| host.name.as_str()).collect();
+        confirmed(&self.down).filter(|host| !kept.contains(host) || is_gone(host)).collect()
     }
 
     /// Returns `true` if the cloud provider's latest list of machines left out a host that has joined.

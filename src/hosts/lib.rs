@@ -25,7 +25,6 @@ mod sweep;
 pub use bootstrap::{MachineTemplate, parse_extra_specs};
 pub use controller::{Controller, Settings};
 pub use machine::{Machine, Status};
-pub use plan::Drain;
 pub use provider::Provider;
 pub use reconciler::{Action, Listing, Reconciler};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use remuda_wire::selector;
 use remuda_wire::v1::host::State;
-use remuda_wire::v1::{Fleet, Host, HostSettings, ListHostsResponse};
+use remuda_wire::v1::{DrainHostRequest, Fleet, Host, HostSettings, ListHostsResponse};
 
 use crate::duration;
 use crate::retry::backoff;
@@ -22,25 +22,12 @@ const MASS_SILENCE_TIMEOUTS: u32 = 3;
 /// delay keeps an agent restart from being mistaken for a lost machine.
 const MIN_SILENCE: Duration = Duration::from_secs(30);
 
-/// A decision to drain a host.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Drain {
-    /// The host's name.
-    pub host: String,
-    /// Why the host is leaving.
-    pub reason: String,
-    /// Whether to keep the host until users have read the results of the detached (background) jobs that ran on it.
-    pub keep_results: bool,
-    /// Whether the drain ends an operator's hold, because the host's machine no longer exists.
-    pub machine_gone: bool,
-}
-
 /// The changes that bring a pool to the right size.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
     /// The number of hosts to add.
     pub(crate) add: u32,
-    pub(crate) drain: Vec<Drain>,
+    pub(crate) drain: Vec<DrainHostRequest>,
 }
 
 /// Decides how many hosts to add to a pool and which to drain. Each new host has `workers_per_host` workers with
@@ -74,7 +61,7 @@ pub(crate) fn plan(
 struct Planner<'a> {
     pool: &'a ListHostsResponse,
     settings: HostSettings,
-    drains: Vec<Drain>,
+    drains: Vec<DrainHostRequest>,
     drained: BTreeSet<&'a str>,
 }
 
@@ -84,9 +71,9 @@ impl<'a> Planner<'a> {
         for host in self.pool.hosts.iter().filter(|host| host.held && lost.contains(host.name.as_str())) {
             let can_unblock = host.blocking_workers > 0;
             if host.silent_for.is_some() && (host.state() == State::Running || has_results(host) || can_unblock) {
-                let reason = "its machine no longer exists, which ends the operator's hold".to_owned();
-                self.drained.insert(&host.name);
-                self.drains.push(Drain { host: host.name.clone(), reason, keep_results: false, machine_gone: true });
+                let drain = self.drain(host, "its machine no longer exists, which ends the operator's hold");
+                drain.keep_results = false;
+                drain.machine_gone = true;
             }
         }
     }
@@ -104,9 +91,7 @@ impl<'a> Planner<'a> {
             let silent_for = duration(host.silent_for);
             let has_failed_for_long = host.failing && duration(host.idle_for) >= Some(self.boot_timeout());
             if lost.contains(host.name.as_str()) && silent_for >= Some(MIN_SILENCE.min(self.boot_timeout())) {
-                let reason = "its machine has stopped or no longer exists".to_owned();
-                self.drained.insert(&host.name);
-                self.drains.push(Drain { host: host.name.clone(), reason, keep_results: false, machine_gone: false });
+                self.drain(host, "its machine has stopped or no longer exists").keep_results = false;
             } else if silent_for >= Some(silence_timeout) && !has_results(host) {
                 self.drain(host, "its agent is silent");
             } else if host.worn_out && !awaits_inspection(host) {
@@ -222,15 +207,15 @@ impl<'a> Planner<'a> {
         host.state() > State::Running || self.drained.contains(host.name.as_str())
     }
 
-    fn drain(&mut self, host: &'a Host, reason: &str) {
+    fn drain(&mut self, host: &'a Host, reason: &str) -> &mut DrainHostRequest {
         self.drained.insert(&host.name);
-        self.drains.push(Drain {
-            host: host.name.clone(),
-            reason: reason.to_owned(),
-            keep_results: true,
-            machine_gone: false,
-        });
+        self.drains.push_mut(drain_request(host, reason))
     }
+}
+
+/// Returns a request that drains `host` but keeps its unread results. The controller adds the pool and the etag.
+pub(crate) fn drain_request(host: &Host, reason: &str) -> DrainHostRequest {
+    DrainHostRequest { host: host.name.clone(), reason: reason.to_owned(), keep_results: true, ..Default::default() }
 }
 
 /// Returns `true` if the provider has reported an error for a host that may still join.

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use remuda_wire::v1::host::State;
-use remuda_wire::v1::{Fleet, Host, ListHostsResponse};
+use remuda_wire::v1::{DrainHostRequest, Fleet, Host, ListHostsResponse};
 
 use crate::diagnosis::log_and_summarize;
 use crate::duration;
 use crate::inventory::Inventory;
 use crate::machine::Machine;
-use crate::plan::{Drain, has_failed_to_start, plan};
+use crate::plan::{drain_request, has_failed_to_start, plan};
 use crate::retry::{Attempts, MIN_BACKOFF};
 use crate::sweep::Sweeper;
 
@@ -45,7 +45,7 @@ pub enum Action {
         error: String,
     },
     /// Drains a host.
-    Drain(Drain),
+    Drain(DrainHostRequest),
     /// Adds a host and creates its machine.
     Add,
 }
@@ -174,14 +174,7 @@ fn end_failed_start(host: &Host, machines: &[Machine], fleet: &Fleet) -> Option<
 
     // A machine may take a moment to appear in a listing.
     let has_settled = duration(fleet.start_error_age) >= Some(MIN_BACKOFF) || fleet.start_failures == 0;
-    has_settled.then(|| {
-        Action::Drain(Drain {
-            host: host.name.clone(),
-            reason: host.reason.clone(),
-            keep_results: true,
-            machine_gone: false,
-        })
-    })
+    has_settled.then(|| Action::Drain(drain_request(host, &host.reason)))
 }
 
 #[cfg(test)]

@@ -60,7 +60,8 @@ fn with_min_idle(min_idle: u32, mut pool: ListHostsResponse) -> ListHostsRespons
 /// Returns the number of hosts to add and the names of those to drain.
 fn decide(pool: &ListHostsResponse) -> (u32, Vec<&str>) {
     let plan = plan(pool, WORKERS, &[("os".to_owned(), "linux".to_owned())].into(), &BTreeSet::new());
-    let name_of = |drain: Drain| pool.hosts.iter().find(|host| host.name == drain.host).unwrap().name.as_str();
+    let name_of =
+        |drain: DrainHostRequest| pool.hosts.iter().find(|host| host.name == drain.host).unwrap().name.as_str();
     (plan.add, plan.drain.into_iter().map(name_of).collect())
 }
 

@@ -124,6 +124,23 @@ fn a_listing_that_omits_a_connected_host_is_reported_and_proves_no_loss() {
 }
 
 #[test]
+fn unread_results_are_given_up_only_with_a_machine_that_is_known_to_be_deleted() {
+    let stopped = [Machine { status: Status::Stopped, ..machine("1", "ci-a") }];
+    // Each row has the listing, the seconds for which it is the same while the agent is connected, and the result.
+    for (listed, connected_for, is_drained) in [(&[][..], 10, true), (&[], 100, false), (&stopped, 10, false)] {
+        let mut rounds = Rounds::new([busy("ci-a")]);
+        rounds.list(listed);
+        rounds.now += Duration::from_secs(connected_for);
+        rounds.list(listed);
+
+        rounds.pool.hosts = vec![Host { results_kept_for: seconds(9_000), ..silent("ci-a", 30) }];
+        assert_eq!([rounds.list(listed), rounds.list(listed)], ["", ""]);
+        rounds.now += Duration::from_secs(600);
+        assert_eq!(rounds.list(listed) == "drain ci-a", is_drained, "{listed:?} {connected_for}");
+    }
+}
+
+#[test]
 fn a_renamed_machine_is_reported_and_kept() {
     for name in ["debug", "debug-ci-0123abcd-0123456789abcdef"] {
         let expected =

@@ -1,8 +1,9 @@
 //! Scenarios with one problem each.
 
-use remuda_hosts::{Action, Drain};
+use remuda_hosts::Action;
 use remuda_registry::Millis;
 use remuda_registry::host::{HostAction, HostState};
+use remuda_wire::v1::DrainHostRequest;
 
 use crate::checks::Violation;
 use crate::results::Fetch;
@@ -41,7 +42,7 @@ fn the_checks_notice_wrong_decisions() {
 
     scenario.spec.reuse.max_uses = Some(1);
     let drop_results = |action| match action {
-        Action::Drain(drain) => Some(Action::Drain(Drain { keep_results: false, ..drain })),
+        Action::Drain(drain) => Some(Action::Drain(DrainHostRequest { keep_results: false, ..drain })),
         action => Some(action),
     };
     assert_eq!(run_with(&scenario, drop_results), Violation::ResultDeleted);

@@ -173,8 +173,8 @@ impl Checker {
         for (name, machine) in &cloud.machines {
             let unexpired = || machine.results.values().filter(|result| now < result.ended_at + self.keep_results);
             if !machine.is_responsive() {
-                // Nobody can read the results of a machine that hangs, but it may come back.
-                if matches!(machine.damage, Some(Damage::Hung)) && unexpired().next().is_some() {
+                // Nobody can read the results of a machine that hangs or is down, but it may come back.
+                if machine.damage != Some(Damage::Reclaimed) && unexpired().next().is_some() {
                     self.kept_result_at.insert(name.clone(), now);
                 }
                 continue;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use remuda_harness::rng::Rng;
-use remuda_hosts::{Action, Drain, Listing, Machine, Reconciler};
+use remuda_hosts::{Action, Listing, Machine, Reconciler};
 use remuda_registry::host::HostAction;
 use remuda_registry::{HostShape, Refusal, SecretHash};
 use remuda_wire::convert::host::list_hosts_for_shape;
-use remuda_wire::v1::ListHostsResponse;
+use remuda_wire::v1::{DrainHostRequest, ListHostsResponse};
 
 use crate::agents::worker_labels;
 use crate::cloud::Cloud;
@@ -107,13 +107,13 @@ impl<'a> Controller<'a> {
                 HostAction::ReportProvider { error: (!error.is_empty()).then(|| error.into()) }
             }
             Action::Report { host, error } => HostAction::FailCreation { host: host.into(), error: error.into() },
-            Action::Drain(Drain { host, reason, machine_gone: true, .. }) => {
+            Action::Drain(DrainHostRequest { host, reason, machine_gone: true, .. }) => {
                 HostAction::DrainGone { host: host.into(), etag: None, reason: reason.into() }
             }
-            Action::Drain(Drain { host, reason, keep_results: true, .. }) => {
+            Action::Drain(DrainHostRequest { host, reason, keep_results: true, .. }) => {
                 HostAction::DrainKeepingResults { host: host.into(), etag: None, reason: reason.into() }
             }
-            Action::Drain(Drain { host, reason, .. }) => {
+            Action::Drain(DrainHostRequest { host, reason, .. }) => {
                 HostAction::Drain { host: host.into(), etag: None, reason: reason.into() }
             }
         };

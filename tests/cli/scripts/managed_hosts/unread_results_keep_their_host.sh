@@ -23,9 +23,10 @@ when "hosts '.shortages[].workers' | grep 1"; swept a; remuda fetch first
 #> report
 wait $waiter; rm report
 
-# The agent has no worker left, but must come back after losing its session.
+# The agent has no worker left, but must come back after losing its session and being silent beyond the boot timeout.
 keeps_result DRAINING; agent=$(pgrep -P $(cat $CLOUD/machines/*/pid) remuda)
-kill -STOP $agent; when "hosts '.hosts[0].silentFor' | grep s"; kill -CONT $agent
+kill -STOP $agent; when "hosts '.hosts[0].silentFor' | grep s"; configure hosts.boot_timeout=1s
+when "hosts '.hosts[0].silentFor' | grep -v '^0'"; swept a; kill -CONT $agent
 when "hosts '.hosts[0].silentFor' | grep null"; XDG_STATE_HOME=$PWD/colleague remuda fetch second
 #> report
 configure hosts.keep_results=0s; settled 0
