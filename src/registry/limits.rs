@@ -239,7 +239,8 @@ pub const ENTERED_JOBS_LEVEL: u32 = 9;
 /// The feature level from which a cleaning waits by default for the processes that use a pool's directories, and that
 /// wait counts as no failure.
 pub const PROCESS_WAIT_LEVEL: u32 = 9;
-/// The feature level from which a worker records that its host could not build the pool's root.
+/// The feature level from which a worker records that its host could not build the pool's root, and is retried at once
+/// if the plan has changed during its failed cleaning.
 pub(crate) const ROOT_FAILURES_LEVEL: u32 = 9;
 /// The feature level from which an undo removes only its actor's orders, a worker with an order is not cleaned, and a
 /// new worker inherits the orders for its host.

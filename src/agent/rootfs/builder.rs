@@ -125,15 +125,8 @@ impl TemplateBuilder {
         set_aside_for_deletion(&directory, &self.roots)?;
         store::create_template_directory(&directory)?;
         let made = SystemTime::now();
-        let mut template = Template {
-            folder: directory,
-            made,
-            fingerprint: String::new(),
-            is_of_host: false,
-            copies_directories: true,
-            prepared: None,
-            image,
-        };
+        let mut template =
+            Template { folder: directory, made, fingerprint: String::new(), is_of_host: false, prepared: None, image };
 
         let without_start = RootSettings { start: Vec::new(), ..settings.clone() };
         match template.image.as_ref().and_then(|image| image.layers.last()) {
@@ -204,7 +197,7 @@ impl TemplateBuilder {
         let host = Arc::clone(self.roots.host());
         let source = TemplateSource::resolve(from, &host)?;
         let control = control.clone();
-        run_blocking(move || source.fingerprint(&host, &control)).await
+        run_blocking(move || Ok(source.scan(&host, None, &control)?.fingerprint)).await
     }
 
     /// Copies or unpacks the pool's `root.from` into the template's base layer, and notes its fingerprint.
@@ -330,11 +323,12 @@ impl TemplateBuilder {
                 }
                 ExecutionState::Ended(exit) if exit.signal == 0 => break format!("has failed with {}", exit.code),
                 ExecutionState::Ended(_) | ExecutionState::Lost { .. } => break "was killed".to_owned(),
-                ExecutionState::None | ExecutionState::Running { .. } => match pause(control).await {
+                ExecutionState::None | ExecutionState::Running { .. } => match control.check() {
                     Err(StepError::TimedOut) => break "takes longer than root.timeout".to_owned(),
-                    paused => paused?,
+                    checked => checked?,
                 },
             }
+            tokio::time::sleep(limits::POLL_INTERVAL).await;
         };
 
         let output_tail = String::from_utf8_lossy(&output_tail);
@@ -398,12 +392,6 @@ pub(super) async fn wait_for_root(directory: &Path, control: &StepControl) -> Re
         tokio::time::sleep(limits::ROOT_POLL_INTERVAL.max(started_at.elapsed() / 20).min(limits::POLL_INTERVAL)).await;
     }
     Ok(lease::check_root_usable(directory))
-}
-
-async fn pause(control: &StepControl) -> Result<(), StepError> {
-    control.check()?;
-    tokio::time::sleep(limits::POLL_INTERVAL).await;
-    Ok(())
 }
 
 /// Runs blocking file operations on a separate thread.

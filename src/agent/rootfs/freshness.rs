@@ -17,39 +17,24 @@ pub(super) enum SourceState {
     /// `root.from` does not exist, or is not allowed.
     Missing,
     /// `root.from` exists. If the pool fetches it, `origin` is the last fetch by any pool.
-    Files { is_directory: bool, fingerprint: String, origin: Option<Origin> },
+    Files { fingerprint: String, origin: Option<Origin> },
 }
 
-/// The newest template that was built with the pool's settings.
-pub(super) struct StoredTemplate<'a> {
-    pub(super) template: &'a Template,
-    /// Whether restricted files have been removed from it since. That happens only to copies of the host, which no pool
-    /// fetches.
-    pub(super) is_altered: bool,
-}
-
-/// Returns `true` if `pool` keeps the `stored` template, and `false` if it builds a new one.
-pub(super) fn is_current(
-    pool: &str,
-    settings: &RootSettings,
-    source: &SourceState,
-    stored: &StoredTemplate<'_>,
-) -> bool {
+/// Returns `true` if `pool` keeps its newest template, and `false` if it builds a new one.
+pub(super) fn is_current(pool: &str, settings: &RootSettings, source: &SourceState, template: &Template) -> bool {
     let is_from_other_pool = |origin: &Origin| origin.pool != pool && origin.command != settings.fetch;
     match source {
-        SourceState::Image(image) => stored.template.image.as_ref() == Some(image),
+        SourceState::Image(image) => template.image.as_ref() == Some(image),
         SourceState::Incomplete => false,
         // The template is all that is left, unless the source can be fetched again.
         SourceState::Missing => settings.fetch.is_empty(),
-        // The template has hard links into the source. Breaking them in place would change it under running jobs.
-        SourceState::Files { is_directory: true, .. } if !stored.template.copies_directories => false,
         // Another pool's fetch does not count as a change, or the two pools would take turns fetching forever.
         SourceState::Files { fingerprint, origin: Some(origin), .. }
             if is_from_other_pool(origin) && origin.fingerprint == *fingerprint =>
         {
             true
         }
-        SourceState::Files { fingerprint, .. } => stored.template.fingerprint == *fingerprint && !stored.is_altered,
+        SourceState::Files { fingerprint, .. } => template.fingerprint == *fingerprint && !template.is_altered(),
     }
 }
 
@@ -64,15 +49,15 @@ mod tests {
         Image { name: "ci".to_owned(), digest: digest.to_owned(), env: [].into(), layers: Vec::new(), owner: 0 }
     }
 
-    fn files(is_directory: bool, fingerprint: &str) -> SourceState {
-        SourceState::Files { is_directory, fingerprint: fingerprint.to_owned(), origin: None }
+    fn files(fingerprint: &str) -> SourceState {
+        SourceState::Files { fingerprint: fingerprint.to_owned(), origin: None }
     }
 
     /// Returns a changed archive that `pool` has last fetched with `command`, when its fingerprint was `fetched`.
     fn fetched_by(pool: &str, command: &str, fetched: &str) -> SourceState {
         let origin =
             Origin { pool: pool.to_owned(), command: vec![command.to_owned()], fingerprint: fetched.to_owned() };
-        SourceState::Files { is_directory: false, fingerprint: "new".to_owned(), origin: Some(origin) }
+        SourceState::Files { fingerprint: "new".to_owned(), origin: Some(origin) }
     }
 
     #[test]
@@ -85,11 +70,9 @@ mod tests {
             ("curl", Incomplete, "", false),
             ("", Missing, "", true),
             ("curl", Missing, "", false),
-            ("", files(true, "old"), "", true),
-            ("", files(true, "new"), "", false),
-            ("", files(false, "old"), "altered", false),
-            ("", files(true, "old"), "hard links", false),
-            ("", files(false, "old"), "hard links", true),
+            ("", files("old"), "", true),
+            ("", files("new"), "", false),
+            ("", files("old"), "altered", false),
             ("curl", fetched_by("other", "wget", "new"), "", true),
             ("curl", fetched_by("other", "wget", "before an edit"), "", false),
             ("curl", fetched_by("other", "curl", "new"), "", false),
@@ -99,18 +82,20 @@ mod tests {
         .enumerate()
         {
             let fetch = fetch.split_terminator(' ').map(str::to_owned).collect();
+            let directory = tempfile::tempdir().unwrap();
             let template = Template {
-                folder: "template".into(),
+                folder: directory.path().to_owned(),
                 made: SystemTime::UNIX_EPOCH,
                 fingerprint: "old".to_owned(),
                 is_of_host: false,
-                copies_directories: peculiarity != "hard links",
                 prepared: None,
                 image: Some(image("old")),
             };
-            let stored = StoredTemplate { template: &template, is_altered: peculiarity == "altered" };
+            if peculiarity == "altered" {
+                template.mark_altered();
+            }
             let settings = RootSettings { fetch, ..RootSettings::default() };
-            assert_eq!(is_current("ci", &settings, &source, &stored), is_kept, "row {row}");
+            assert_eq!(is_current("ci", &settings, &source, &template), is_kept, "row {row}");
         }
     }
 }

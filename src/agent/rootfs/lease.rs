@@ -64,18 +64,9 @@ pub(crate) fn build_root_spec(
     })
 }
 
-/// Builds the specification of a fresh root file system that is created from a job's own image. The pool's `prepare`
-/// and `start` do not apply to it.
-pub(super) fn build_image_root_spec(
-    worker_paths: &WorkerPaths,
-    settings: &RootSettings,
-    image: Image,
-) -> io::Result<RootSpec> {
-    build_common_spec(worker_paths, settings, Some(image), false)
-}
-
-/// Builds the parts of a fresh root file system's specification that do not depend on a template.
-fn build_common_spec(
+/// Builds the parts of a fresh root file system's specification that do not depend on a template. That is all for a
+/// job's own image, to which the pool's `prepare` and `start` do not apply.
+pub(super) fn build_common_spec(
     worker_paths: &WorkerPaths,
     settings: &RootSettings,
     image: Option<Image>,

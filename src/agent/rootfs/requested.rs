@@ -129,7 +129,7 @@ impl TemplateManager {
         let spec = match image {
             Some(image) => {
                 let timeout = processes::duration_or(settings.timeout.as_ref(), DEFAULT_PULL_TIMEOUT);
-                let spec_of = |image| lease::build_image_root_spec(worker, settings, image).map(as_requested);
+                let spec_of = |image| lease::build_common_spec(worker, settings, Some(image), false).map(as_requested);
                 self.start_image_root(lease, image, timeout, spec_of, progress).await?
             }
             None => start_root(lease, as_requested(self.root_for_job(worker, settings)?)).await?,

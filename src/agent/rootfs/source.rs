@@ -56,16 +56,6 @@ impl TemplateSource {
         format!("{} {} {}.{};{packages}", found.ino(), found.len(), found.ctime(), found.ctime_nsec())
     }
 
-    /// Returns a fingerprint of the source's files, for detecting changes.
-    pub(super) fn fingerprint(&self, host: &Host, control: &StepControl) -> Result<String, StepError> {
-        Ok(self.scan(host, control)?.fingerprint)
-    }
-
-    /// Inspects the source's files without changing anything.
-    pub(super) fn scan(&self, host: &Host, control: &StepControl) -> Result<SourceScan, StepError> {
-        self.walk(host, None, control)
-    }
-
     /// Creates the directory `into` with a snapshot of the source, and returns its fingerprint. If the source is a
     /// single file, the caller must unpack it instead.
     pub(super) fn snapshot(
@@ -76,7 +66,7 @@ impl TemplateSource {
         control: &StepControl,
     ) -> Result<String, StepError> {
         let top = match self {
-            Self::File(_) => return self.fingerprint(host, control),
+            Self::File(_) => return Ok(self.scan(host, None, control)?.fingerprint),
             Self::Folder(directory) => directory,
             Self::Host => Path::new("/"),
         };
@@ -88,7 +78,7 @@ impl TemplateSource {
             }
 
             let before = packages::database_fingerprint(top);
-            let scan = self.walk(host, Some(into), control)?;
+            let scan = self.scan(host, Some(into), control)?;
             // Jobs use the previous template until this one is complete, which may never happen.
             scan.remove_restricted_files(host)?;
             scan.check_complete(shown)?;
@@ -101,7 +91,13 @@ impl TemplateSource {
         }
     }
 
-    fn walk(&self, host: &Host, into: Option<&Path>, control: &StepControl) -> Result<SourceScan, StepError> {
+    /// Inspects the source's files, and copies them to the new directory `into` if that is given.
+    pub(super) fn scan(
+        &self,
+        host: &Host,
+        into: Option<&Path>,
+        control: &StepControl,
+    ) -> Result<SourceScan, StepError> {
         let root = Path::new("/");
         let (top, tree) = match self {
             Self::File(file) => {

@@ -53,13 +53,9 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct Template {
     pub(super) folder: PathBuf,
     pub(super) made: SystemTime,
-    /// The source's fingerprint when the template was built (see `source::fingerprint`).
+    /// The source's fingerprint when the template was built (see `TemplateSource::scan`).
     pub(super) fingerprint: String,
     pub(super) is_of_host: bool,
-    /// Whether the template was built by a version that copies a source directory. Release 0.1.0 hard-linked it, and
-    /// omits this field.
-    #[serde(default)]
-    pub(super) copies_directories: bool,
     /// How long the pool's `root.prepare` command took, and the first uid of the range that owns its files. `None` if
     /// there was no such command.
     pub(super) prepared: Option<(Duration, u32)>,

@@ -230,6 +230,10 @@ impl Entry<'_> {
         }
         if let (StateKind::Maintenance, Some(culprit)) = (to, culprit) {
             self.count_breaker_failure(id, generation, culprit);
+            // The change may have repaired what failed.
+            if plan_is_outdated && self.has_feature_level(limits::ROOT_FAILURES_LEVEL) {
+                self.retry_now(id);
+            }
         }
         if siblings_may_be_dirty && !siblings_first {
             self.recheck_siblings(id, &agent);

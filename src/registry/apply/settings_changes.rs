@@ -73,7 +73,7 @@ impl Entry<'_> {
         }
     }
 
-    fn retry_now(&mut self, id: &WorkerId) {
+    pub(super) fn retry_now(&mut self, id: &WorkerId) {
         let now = self.moment.at;
         self.state.change_worker(id, |worker| {
             if let WorkerState::Maintenance(maintenance) = &mut worker.state

@@ -17,7 +17,7 @@ use crate::images::{ImagePuller, PullErrorKind, PullProgress};
 use crate::processes::{StepControl, StepError};
 use crate::rootfs::builder::{Passed, TemplateBuilder, run_blocking};
 use crate::rootfs::fetch::FetchRecord;
-use crate::rootfs::freshness::{self, SourceState, StoredTemplate};
+use crate::rootfs::freshness::{self, SourceState};
 use crate::rootfs::lease;
 use crate::rootfs::source::TemplateSource;
 use crate::rootfs::store::{self, CurrentTemplate, Template};
@@ -181,8 +181,7 @@ async fn up_to_date_template(
         Some(template) => {
             let source =
                 observe_source(host, settings, image.clone(), &record, template.fingerprint.clone(), control).await?;
-            let stored = StoredTemplate { template, is_altered: template.is_altered() };
-            freshness::is_current(builder.roots.pool(), settings, &source, &stored)
+            freshness::is_current(builder.roots.pool(), settings, &source, template)
         }
         None => false,
     };
@@ -220,14 +219,13 @@ async fn observe_source(
     let origin = if settings.fetch.is_empty() { None } else { record.origin()? };
     let shown = settings.show.clone();
     run_blocking(move || {
-        let scan = source.scan(&host, &control)?;
+        let scan = source.scan(&host, None, &control)?;
         scan.remove_restricted_files(&host)?;
         scan.check_complete(&shown)?;
-        let is_directory = matches!(source, TemplateSource::Folder(_));
         if let Some((_, file)) = scan.latest_change.filter(|_| scan.fingerprint != known_fingerprint) {
             tracing::info!(latest_change = %file.display(), "the source of a template has changed");
         }
-        Ok(SourceState::Files { is_directory, fingerprint: scan.fingerprint, origin })
+        Ok(SourceState::Files { fingerprint: scan.fingerprint, origin })
     })
     .await
 }

@@ -17,27 +17,21 @@ pub(super) struct Trial {
     pub(super) candidate: Arc<CurrentTemplate>,
     /// Whether the next worker to be cleaned should try the candidate. Each round asks for one attempt.
     pub(super) is_due: bool,
-    result: TrialResult,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum TrialResult {
-    Untried,
-    Passed,
-    Failed(String),
+    /// The result of the last attempt, or `None` if there has been none.
+    result: Option<Result<(), String>>,
 }
 
 impl Trial {
     pub(super) fn new(candidate: CurrentTemplate) -> Self {
-        Self { candidate: Arc::new(candidate), is_due: true, result: TrialResult::Untried }
+        Self { candidate: Arc::new(candidate), is_due: true, result: None }
     }
 
     pub(super) fn has_passed(&self) -> bool {
-        self.result == TrialResult::Passed
+        self.result == Some(Ok(()))
     }
 
     pub(super) fn failure(&self) -> Option<&String> {
-        if let TrialResult::Failed(why) = &self.result { Some(why) } else { None }
+        self.result.as_ref()?.as_ref().err()
     }
 }
 
@@ -56,19 +50,17 @@ impl TemplateManager {
         let tried = try_root(plan, target, &candidate, control).await;
         self.deletion_trigger.notify_one();
         let result = match tried {
-            Err(StepError::TimedOut) => {
-                TrialResult::Failed("creating a root from the template took too long".to_owned())
-            }
-            tried => tried?.map_or_else(|error| TrialResult::Failed(as_one_line(&error)), |()| TrialResult::Passed),
+            Err(StepError::TimedOut) => Err("creating a root from the template took too long".to_owned()),
+            tried => tried?.map_err(|error| as_one_line(&error)),
         };
 
         let pools = self.pools.lock();
         let Some(pool) = pools.get(target.roots.pool()) else { return Ok(()) };
-        let has_passed = result == TrialResult::Passed;
+        let has_passed = result.is_ok();
         pool.status.send_modify(|status| {
             if let Some(trial) = status.trial.as_mut().filter(|it| it.candidate == candidate && !it.has_passed()) {
                 trial.is_due = false;
-                trial.result = result;
+                trial.result = Some(result);
             }
         });
 

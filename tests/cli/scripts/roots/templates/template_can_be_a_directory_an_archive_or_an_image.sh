@@ -32,16 +32,6 @@ remuda run -d --wait 20s --job reads -- sh -c 'until [ -e go ]; do sleep 0.05; d
 echo second > ~/other/etc/kind; remuda exec reads -- touch go > /dev/null 2>&1; remuda logs -f reads 2> /dev/null
 #> first
 
-## a template that an earlier release hard-linked to its source is rebuilt
-# Earlier templates are deleted in the background, so wait until only the current one is left.
-set_root root.timeout=2m
-when 'job "grep second /etc/kind" && TEMPLATES=(~/dev/templates/*/) && [ ${#TEMPLATES[@]} = 1 ]'
-ln ~/other/etc/kind ${TEMPLATES[0]}/linked; sed -i 's/"copies_directories": *true,//' ${TEMPLATES[0]}/template.json
-stat -c %h ~/other/etc/kind
-#> 2
-set_root root.timeout=3m; when 'job true; [ $(stat -c %h ~/other/etc/kind) = 1 ]'; job 'cat /etc/kind'
-#> second
-
 ## fetch runs once for its settings
 fetch() {
   set_root root.from=$HOME/images/ci.tar "root.fetch=['sh', '-c', 'echo >> $HOME/fetched; cp $1 \$REMUDA_ROOT_FROM']"

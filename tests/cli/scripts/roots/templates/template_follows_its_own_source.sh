@@ -36,6 +36,12 @@ dev --root ~/system; set_root root.from=host cleaning.attempts=1; failed_builds
 set_root 'root.show=["/opt/tools"]'; job 'ls /opt/tools'
 #> lint
 
+# Files count as a change even if their names suggest a service's data.
+mkdir -m 755 /opt/data; recheck
+(umask 022; echo new > /opt/data/rules; echo new > /opt/rules.db); recheck; job 'cat /opt/data/rules /opt/rules.db'
+#> new
+#> new
+
 ## a daemon of the waiting root has its port on the host's network
 dev --root ~/system
 set_root root.network=host "root.start=['httpd', '-p', '127.0.0.1:8099', '-h', '/']"
