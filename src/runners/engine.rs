@@ -12,7 +12,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::marker::PhantomData;
-use std::path::Path;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use remuda_client::{CallOptions, Client, LeaseKey};
 use remuda_daemon::display::{format_count, short_name};
 use remuda_daemon::escape::line;
 use remuda_daemon::notify;
-use remuda_wire::v1::{GetJobRequest, GetPoolRequest, job};
+use remuda_wire::v1::{GetJobRequest, GetPoolRequest, Pool};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -33,13 +33,17 @@ use crate::frontend::Frontend;
 use crate::http::CiServerError;
 use crate::metrics::RunnerMetrics;
 use crate::plan::{RunnerState, RunnerSummary, plan_scaling};
-use crate::runner::{ConditionTimer, FAILED_START_WINDOW, Runner, RunnerStage};
-use crate::settings::{EngineSettings, OnStop};
-use crate::source::{CiJob, CiSystem, PollRequest, PolledJobs};
+use crate::runner::{ConditionTimer, FAILED_START_WINDOW, Runner, RunnerStage, should_retry};
+use crate::settings::EngineSettings;
+use crate::source::{CiJob, CiSystem, PollRequest, PolledJobs, RunnerRegistration};
 use crate::store::StateStore;
 
 /// The interval at which the number of runners is adjusted to the waiting jobs when nothing else triggers it.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between reads of the pool.
+const POOL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long before its lease expires a runner is taken over from a command with other settings.
+const RESCUE_MARGIN: Duration = Duration::from_secs(30);
 /// The maximum backoff after repeated failures.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long a runner may stay idle before it is replaced. Idle time counts against the maximum lease duration and so
@@ -75,6 +79,8 @@ pub(crate) struct AutoscalingEngine<S, F> {
     paused: RefCell<HashMap<String, (u32, Instant)>>,
     /// The time at which a runner was last known to be running a job.
     last_success: Cell<Option<Instant>>,
+    /// The pool as of its last successful read.
+    pub(crate) pool: RefCell<Pool>,
     stopping: Cell<Option<Instant>>,
     /// During a shutdown, measures the time since the last runner returned its worker.
     all_returned: ConditionTimer,
@@ -107,6 +113,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             taken_during_poll: RefCell::default(),
             paused: RefCell::default(),
             last_success: Cell::default(),
+            pool: RefCell::default(),
             stopping: Cell::default(),
             all_returned: ConditionTimer::default(),
             changed: Notify::new(),
@@ -120,9 +127,9 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             tracing::warn!("{}; {}", line(&limitation.detail), limitation.remedy);
         }
 
-        let orphans = self.store.collect_orphans::<F>(&self.source.identity())?;
-        let mut warnings: FuturesUnordered<_> =
-            orphans.iter().map(|(directory, key)| self.warn_if_running(directory, key)).collect();
+        let orphans = StateStore::find_orphans::<F>();
+        let mut rescues: FuturesUnordered<_> =
+            orphans.into_iter().map(|(directory, key)| self.rescue_orphan(directory, key)).collect();
 
         let mut lifecycles = FuturesUnordered::new();
         for (key, registration) in self.store.load::<F>() {
@@ -136,9 +143,16 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 continue;
             }
 
-            let runner = Runner::adopted(registration, self.client.hold(key));
-            lifecycles.push(self.run_runner(self.add_runner(runner)));
+            lifecycles.push(self.run_runner(self.adopt(key, registration)));
         }
+
+        self.read_pool().await;
+        let mut watching = pin!(async {
+            loop {
+                sleep(POOL_CHECK_INTERVAL).await;
+                self.read_pool().await;
+            }
+        });
         let mut polling = pin!(self.poll());
         let started_at = Instant::now();
         while !self.is_shutdown_complete() {
@@ -146,12 +160,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 notify::ready();
             }
 
-            lifecycles
-                .extend(self.reconcile().into_iter().map(|job| self.run_runner(self.add_runner(Runner::new(job)))));
+            lifecycles.extend(self.reconcile().into_iter().map(|job| self.run_runner(Runner::new(job))));
             tokio::select! {
                 refusal = &mut polling => return Err(refusal.into()),
                 Some(()) = lifecycles.next() => {}
-                Some(()) = warnings.next() => {}
+                Some(rescued) = rescues.next() => lifecycles.extend(rescued.map(|runner| self.run_runner(runner))),
+                () = &mut watching => {}
                 () = self.changed.notified() => {}
                 () = sleep(RECONCILE_INTERVAL) => {}
                 () = stop.cancelled(), if self.stopping.get().is_none() => self.begin_shutdown(),
@@ -185,29 +199,53 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         })
     }
 
-    /// Warns about a runner that was left in another state directory, unless its lease has ended.
-    async fn warn_if_running(&self, directory: &Path, key: &LeaseKey) {
-        let request = GetJobRequest { worker: key.worker.to_string(), epoch: key.epoch, read: None };
-        let job = self.client.request(request).await.ok().and_then(|response| response.job);
-        if let Some(job) = job.filter(|job| job.state() == job::State::Running) {
-            tracing::warn!(
-                "{} on {} was left running by a command for other CI jobs, and will be stopped within 5 minutes. To \
-                 take it over, restart that command, or this one with --state-dir {}",
-                line(&job.job_id),
-                short_name(&job.worker),
-                directory.display()
-            );
+    /// Takes over a runner from the state directory of a command with other settings. That may be another service,
+    /// which must get the time to come back, so this waits until the lease is about to expire. Returns `None` if the
+    /// lease ends first.
+    async fn rescue_orphan(&self, directory: PathBuf, key: LeaseKey) -> Option<Runner> {
+        while !F::owns_default_state_directory() {
+            let remaining = match self.client.lease(&key.worker).await {
+                Ok(lease) if lease.epoch == key.epoch => Duration::try_from(lease.remaining?).ok()?,
+                Err(error) if should_retry(&error) => RESCUE_MARGIN,
+                Ok(_) | Err(_) => return None,
+            };
+            if remaining < RESCUE_MARGIN {
+                break;
+            }
+            sleep(remaining.saturating_sub(RESCUE_MARGIN).max(POOL_CHECK_INTERVAL)).await;
         }
+
+        if self.is_from_another_cluster(&key).await {
+            return None;
+        }
+
+        let other = StateStore::open_unused(directory)?;
+        let (key, registration) = other.load::<F>().into_iter().find(|(stored, _)| *stored == key)?;
+        tracing::info!(
+            "taking over {}, which a command with other settings has left running",
+            line(&registration.name)
+        );
+        other.remove(&key);
+        // If the runner is idle, it has the other command's pool and variables, so it must be replaced.
+        let runner = self.adopt(key, RunnerRegistration { pool_generation: 0, ..registration });
+        self.save_runner(&runner);
+        Some(runner)
     }
 
-    fn add_runner(&self, runner: Runner) -> Rc<Runner> {
+    fn adopt(&self, key: LeaseKey, mut registration: RunnerRegistration) -> Runner {
+        let is_other_source = registration.source.as_ref().is_some_and(|source| *source != self.source.identity());
+        registration.is_foreign = is_other_source && self.has_ci_server();
+        Runner::adopted(registration, self.client.hold(key))
+    }
+
+    /// Adds a runner to the list, and returns the future that manages it until it has been removed again.
+    fn run_runner(&self, runner: Runner) -> impl Future<Output = ()> {
         let runner = Rc::new(runner);
         self.runners.borrow_mut().push(Rc::clone(&runner));
-        runner
-    }
-
-    pub(crate) fn remove_runner(&self, runner: &Rc<Runner>) {
-        self.runners.borrow_mut().retain(|other| !Rc::ptr_eq(other, runner));
+        async move {
+            self.run_lifecycle(&runner).await;
+            self.runners.borrow_mut().retain(|other| !Rc::ptr_eq(other, &runner));
+        }
     }
 
     fn count_runners(&self, predicate: impl Fn(&Runner) -> bool) -> usize {
@@ -216,27 +254,22 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
 
     fn begin_shutdown(&self) {
         self.stopping.set(Some(Instant::now()));
-        match (self.settings.on_stop, self.count_runners(Runner::is_working)) {
-            (OnStop::Finish, jobs @ 1..) => {
-                tracing::info!("stopping after {}", format_count(jobs, "job"))
-            }
+        match self.count_runners(Runner::is_working) {
+            jobs @ 1.. if self.settings.drain => tracing::info!("stopping after {}", format_count(jobs, "job")),
             _ => tracing::info!("stopping"),
         }
     }
 
     fn is_shutdown_complete(&self) -> bool {
         let Some(since) = self.stopping.get() else { return false };
-        match self.settings.on_stop {
-            OnStop::Leave => {
-                since.elapsed() > SHUTDOWN_TIMEOUT || self.count_runners(|runner| !runner.is_working()) == 0
-            }
-            OnStop::Finish => {
-                let are_all_returned = self.count_runners(|runner| runner.stage() != RunnerStage::Returned) == 0;
-                let unregistering_for = self.all_returned.update_and_get_duration(are_all_returned);
-                // After the timeout, stop waiting for runners to be unregistered. The next start will unregister them.
-                self.runners.borrow().is_empty() || unregistering_for.is_some_and(|time| time > SHUTDOWN_TIMEOUT)
-            }
+        if !self.settings.drain {
+            return since.elapsed() > SHUTDOWN_TIMEOUT || self.count_runners(|runner| !runner.is_working()) == 0;
         }
+
+        let are_all_returned = self.count_runners(|runner| runner.stage() != RunnerStage::Returned) == 0;
+        let unregistering_for = self.all_returned.update_and_get_duration(are_all_returned);
+        // After the timeout, stop waiting for runners to be unregistered. The next start will unregister them.
+        self.runners.borrow().is_empty() || unregistering_for.is_some_and(|time| time > SHUTDOWN_TIMEOUT)
     }
 
     /// Asks the runners that are not needed to shut down, and returns the jobs that need a new runner.
@@ -265,7 +298,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         // Without a server, the count is the desired number of runners, whether or not they have a job.
         let running =
             runners.iter().filter(|one| one.has_running_job() || (!self.has_ci_server() && one.may_have_job()));
-        let unknown = demand.counted.saturating_sub(running.count());
+        let unknown =
+            demand.counted.saturating_sub(running.filter(|one| !one.registration.borrow().is_foreign).count());
         self.metrics.set_waiting_jobs(demand.waiting.len() + unknown);
         let any = std::iter::repeat_n(&demand.any, unknown + self.settings.min_idle);
         let waiting: Vec<&CiJob> = demand.waiting.iter().chain(any).collect();
@@ -294,7 +328,9 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let surplus_for = runner.surplus.update_and_get_duration(is_surplus);
         let is_over =
             surplus_for.is_some_and(|time| state == RunnerState::Leasing || time >= self.settings.idle_timeout);
-        if is_over || runner.idle.update_and_get_duration(is_idle).is_some_and(|time| time > MAX_IDLE_TIME) {
+        // A lease keeps its root and isolation, so a job must not start under one from before the pool's last change.
+        let is_outdated = is_idle && runner.registration.borrow().pool_generation < self.pool.borrow().generation;
+        if is_over || is_outdated || runner.idle.update_and_get_duration(is_idle) > Some(MAX_IDLE_TIME) {
             runner.dismiss();
         }
 
@@ -406,7 +442,6 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
     async fn poll(&self) -> CiServerError {
         let mut failures = 0;
         let mut has_answered = false;
-        let mut workers = 1;
         let mut is_connected = false;
 
         loop {
@@ -415,7 +450,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                     self.source.connect().await?;
                     is_connected = true;
                 }
-                workers = self.read_capacity().await.unwrap_or(workers);
+                let workers = crate::plan::capacity(&self.pool.borrow());
                 let capacity = if self.stopping.get().is_some() { 0 } else { self.settings.max.unwrap_or(workers) };
                 self.taken_during_poll.borrow_mut().clear();
                 self.source.poll(PollRequest { capacity, runners: self.registrations(), store: &self.store }).await
@@ -444,10 +479,10 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         }
     }
 
-    fn registrations(&self) -> Vec<crate::source::RunnerRegistration> {
+    fn registrations(&self) -> Vec<RunnerRegistration> {
         let runners = self.runners.borrow();
         let started = runners.iter().filter(|runner| runner.stage() == RunnerStage::Started);
-        started.map(|runner| runner.registration.borrow().clone()).collect()
+        started.map(|runner| runner.registration.borrow().clone()).filter(|runner| !runner.is_foreign).collect()
     }
 
     fn apply_polled_jobs(&self, mut demand: PolledJobs) {
@@ -466,10 +501,10 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         self.changed.notify_one();
     }
 
-    /// Returns the number of jobs to accept from the CI server, or `None` if the cluster does not respond.
-    async fn read_capacity(&self) -> Option<usize> {
+    async fn read_pool(&self) {
         let request = GetPoolRequest { name: self.settings.pool.clone(), read: None };
-        let response = self.client.request_with(CallOptions::once(RECONCILE_INTERVAL), request).await.ok()?;
-        Some(crate::plan::capacity(&response.answer.pool?))
+        if let Ok(response) = self.client.request_with(CallOptions::once(POOL_CHECK_INTERVAL), request).await {
+            self.pool.replace(response.answer.pool.unwrap_or_default());
+        }
     }
 }

@@ -21,17 +21,11 @@ pub trait Frontend {
     /// The form in which a lease is written to a runner's state file.
     type StoredLease: Serialize + DeserializeOwned;
 
-    /// A guard that keeps a lease available to the user's other commands until it is dropped.
-    type LeaseGuard;
-
     /// Returns the directory under which the runners' state files are kept if the settings name no directory.
     fn default_state_directory() -> Result<PathBuf, Error>;
 
-    /// Returns `true` if no other service uses the default state directory. All runners in it are then taken over,
-    /// whichever settings they were started with.
-    fn owns_default_state_directory() -> bool {
-        false
-    }
+    /// Returns `true` if no other service uses the default state directory, so that all runners in it are this one's.
+    fn owns_default_state_directory() -> bool;
 
     /// Converts a lease to its stored form.
     fn encode_lease(key: &LeaseKey) -> Self::StoredLease;
@@ -39,8 +33,8 @@ pub trait Frontend {
     /// Restores a lease that was read from the file at `path`. Returns `None` if the lease is invalid.
     fn decode_lease(stored: Self::StoredLease, path: &Path) -> Option<LeaseKey>;
 
-    /// Makes a lease available to commands such as `remuda logs`. Returns `None` if that fails, which is harmless.
-    fn publish_lease(key: &LeaseKey) -> Option<Self::LeaseGuard>;
+    /// Makes a lease available to commands such as `remuda logs`, until the result is dropped.
+    fn publish_lease(key: &LeaseKey) -> impl Sized;
 
     /// Uploads a runner's software into the job's working directory. The error is a message for the log.
     fn upload(client: &Client, lease: &Lease, files: SoftwareFiles) -> impl Future<Output = Result<(), String>>;

@@ -37,6 +37,6 @@ pub use error::Error;
 pub use frontend::Frontend;
 pub use metrics::metrics_catalogue;
 pub use providers::Provider;
-pub use settings::{BuildkiteSettings, CommandSettings, EngineSettings, GiteaSettings, GithubSettings, OnStop};
+pub use settings::{EngineSettings, GithubApp, ServerSettings};
 pub use software::{RunnerSoftware, SoftwareFiles};
 pub use source::{Limitation, RunnerProgram, ci_origin};

@@ -12,6 +12,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use remuda_client::Client;
+use strum::VariantNames as _;
 
 use crate::error::Error;
 use crate::http::CiServerError;
@@ -19,8 +20,6 @@ use crate::plan::{RunnerState, RunnerSummary};
 use crate::readiness::Readiness;
 
 type MetricLabel = [(&'static str, &'static str); 1];
-
-const RUNNER_STATES: [&str; 4] = ["leasing", "idle", "busy", "leaving"];
 
 /// Returns every metric with its help text in the OpenMetrics text format, for generating and checking documentation.
 pub fn metrics_catalogue() -> String {
@@ -39,7 +38,7 @@ pub(crate) struct RunnerMetrics {
 impl RunnerMetrics {
     /// Encodes all metrics in the OpenMetrics text format, including series that are still zero.
     fn encode(&self) -> String {
-        RUNNER_STATES.into_iter().for_each(|state| drop(self.runners.get_or_create(&[("state", state)])));
+        RunnerState::VARIANTS.iter().for_each(|&state| drop(self.runners.get_or_create(&[("state", state)])));
         ["job", "no_job", "not_started"].into_iter().for_each(|how| drop(self.ended.get_or_create(&[("result", how)])));
         ["refused", "unavailable"].into_iter().for_each(|why| drop(self.errors.get_or_create(&[("reason", why)])));
         let mut registry = Registry::with_prefix("remuda_runners");
@@ -66,17 +65,9 @@ impl RunnerMetrics {
     }
 
     pub(crate) fn update(&self, runners: &[RunnerSummary]) {
-        let mut counts = [0; RUNNER_STATES.len()];
-        for runner in runners {
-            counts[match runner.state {
-                RunnerState::Leasing => 0,
-                RunnerState::Idle => 1,
-                RunnerState::Busy(_) => 2,
-                RunnerState::Leaving => 3,
-            }] += 1;
-        }
-        for (state, count) in RUNNER_STATES.into_iter().zip(counts) {
-            self.runners.get_or_create(&[("state", state)]).set(count);
+        for &state in RunnerState::VARIANTS {
+            let count = runners.iter().filter(|runner| <&str>::from(runner.state) == state).count();
+            self.runners.get_or_create(&[("state", state)]).set(count.try_into().unwrap_or(i64::MAX));
         }
     }
 

@@ -20,7 +20,8 @@ pub(crate) struct RunnerSummary<'a> {
     pub(crate) state: RunnerState<'a>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantNames)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum RunnerState<'a> {
     /// The runner is waiting for a worker.
     Leasing,

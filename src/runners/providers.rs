@@ -1,5 +1,5 @@
-//! The supported CI systems. Each module implements the `CiSystem` trait, and [`Provider`] hides which one is in use,
-//! so that the trait and its types stay private to this crate.
+//! The supported CI systems. Each module implements the `CiSystem` trait and adds a constructor to [`Provider`], which
+//! hides which one is in use, so that the trait and its types stay private to this crate.
 
 mod buildkite;
 mod command;
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::engine::AutoscalingEngine;
 use crate::error::Error;
 use crate::frontend::Frontend;
-use crate::settings::{BuildkiteSettings, CommandSettings, EngineSettings, GiteaSettings, GithubSettings};
+use crate::settings::EngineSettings;
 use crate::source::{CiSystem, RunnerProgram};
 
 /// A configured CI system. Creating one validates its settings and loads its token, but does not contact its server.
@@ -38,26 +38,6 @@ macro_rules! with_source {
 }
 
 impl Provider {
-    /// Creates a provider for Gitea Actions.
-    pub fn gitea(settings: &GiteaSettings) -> Result<Self, Error> {
-        Ok(Self(AnyCiSystem::Gitea(Box::new(gitea::Gitea::new(settings)?))))
-    }
-
-    /// Creates a provider for GitHub Actions.
-    pub fn github(settings: &GithubSettings) -> Result<Self, Error> {
-        Ok(Self(AnyCiSystem::Github(Box::new(github::Github::new(settings)?))))
-    }
-
-    /// Creates a provider for a Buildkite queue.
-    pub fn buildkite(settings: &BuildkiteSettings) -> Result<Self, Error> {
-        Ok(Self(AnyCiSystem::Buildkite(Box::new(buildkite::Buildkite::new(settings)?))))
-    }
-
-    /// Creates a provider that keeps a fixed number of runners alive, without a CI server.
-    pub fn command(settings: &CommandSettings) -> Self {
-        Self(AnyCiSystem::Command(Box::new(command::CommandProvider::new(settings))))
-    }
-
     /// Describes the CI system's runner program.
     pub fn program(&self) -> RunnerProgram {
         with_source!(&self.0, source => source.program())

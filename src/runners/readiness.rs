@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use remuda_client::{CallOptions, Client};
-use remuda_wire::v1::{GetPoolStatsRequest, GetPoolStatsResponse};
+use remuda_wire::v1::GetPoolStatsRequest;
 
 /// How long a readiness check waits for the cluster. This is long enough to outlast a leader election.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,15 +40,12 @@ impl Readiness {
         }
         let request = GetPoolStatsRequest { name: pool.to_owned(), ..Default::default() };
         match client.request_with(CallOptions::once(CLUSTER_TIMEOUT), request).await {
-            Ok(response) if is_unable(&response.answer) => problems.push("[-]pool has no worker in service\n"),
+            Ok(response) if response.answer.verdict.as_ref().is_some_and(|verdict| verdict.status == "UNABLE") => {
+                problems.push("[-]pool has no worker in service\n")
+            }
             Ok(_) => {}
             Err(_) => problems.push("[-]pool cannot be read from the cluster\n"),
         }
         problems
     }
-}
-
-/// Returns `true` if no job can start in the pool.
-fn is_unable(response: &GetPoolStatsResponse) -> bool {
-    response.verdict.as_ref().is_some_and(|verdict| verdict.status == "UNABLE")
 }

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::plan::RunnerState;
 use crate::source::{CiJob, JobResult, RunnerRegistration};
+pub(crate) use lifecycle::should_retry;
 use output::RunnerOutput;
 
 /// How long a runner must stay up to count as having started successfully. This is used when no CI server confirms that
@@ -82,12 +83,11 @@ impl Runner {
         }
     }
 
-    pub(crate) fn adopted(mut registration: RunnerRegistration, lease: Lease) -> Self {
-        // Earlier releases recorded a refused removal as an empty job.
-        let is_removal_refused = registration.job.take_if(|job| *job == CiJob::default()).is_some();
+    pub(crate) fn adopted(registration: RunnerRegistration, lease: Lease) -> Self {
         Self {
-            is_dismissed: Cell::new(is_removal_refused || registration.is_signalled),
-            is_removal_refused: Cell::new(is_removal_refused),
+            is_dismissed: Cell::new(
+                registration.is_signalled || (registration.is_foreign && registration.job.is_none()),
+            ),
             registration: RefCell::new(registration),
             lease: OnceCell::from(lease),
             stage: Cell::new(RunnerStage::Started),

@@ -14,7 +14,7 @@ use remuda_daemon::files;
 use remuda_transfer::project::reject_if_too_broad;
 
 use crate::error::Error;
-use crate::source::{LaunchSpec, RunnerProgram};
+use crate::source::RunnerProgram;
 
 /// The start of every launch script. It sets `$program` to the first argument that exists on the worker, and changes to
 /// the runner's directory.
@@ -51,34 +51,21 @@ pub struct SoftwareFiles {
 pub struct RunnerSoftware {
     /// The local file or directory to upload, or `None` if the runner is installed on the workers.
     path: Option<PathBuf>,
-    relative_paths: &'static [&'static str],
-    settings_files: &'static [&'static str],
-    installed: Vec<String>,
+    program: RunnerProgram,
     /// The files and directories in which this process keeps credentials.
     private_paths: Vec<PathBuf>,
 }
 
 impl RunnerSoftware {
-    /// Resolves the `--software` path and checks that it contains a usable runner.
-    pub fn find(given_path: Option<&Path>, program: &RunnerProgram) -> Result<Self, Error> {
+    /// Resolves the `--software` path and checks that it contains a usable runner. The `private_paths` are never
+    /// uploaded, even if they are in the software's directory.
+    pub fn find(given_path: Option<&Path>, program: RunnerProgram, private_paths: Vec<PathBuf>) -> Result<Self, Error> {
         let path = given_path.map(files::locate).transpose().map_err(Error::usage)?;
-        let software = Self {
-            path,
-            relative_paths: program.relative_paths,
-            settings_files: program.settings_files,
-            installed: program.installed.clone(),
-            private_paths: Vec::new(),
-        };
+        let software = Self { path, program, private_paths };
         software.resolve().map(|_| software)
     }
 
-    /// Keeps these files and directories from being uploaded, even if they are in the software's directory.
-    #[must_use]
-    pub fn excluding(self, private_paths: Vec<PathBuf>) -> Self {
-        Self { private_paths, ..self }
-    }
-
-    /// Returns the paths given to [`Self::excluding`] that are in the software's directory, relative to it.
+    /// Returns the private paths that are in the software's directory, relative to it.
     pub fn excluded_paths(&self) -> Vec<PathBuf> {
         let Some(Ok(top)) = self.path.as_ref().map(fs::canonicalize) else { return Vec::new() };
         let private = self.private_paths.iter().filter_map(|private| files::locate(private).ok()?.canonicalize().ok());
@@ -92,6 +79,7 @@ impl RunnerSoftware {
         let invalid = |why: &dyn std::fmt::Display| Error::usage(format!("--software {}: {why}", given_path.display()));
         let path = fs::canonicalize(given_path).map_err(|error| invalid(&error))?;
 
+        let RunnerProgram { relative_paths, settings_files, .. } = self.program;
         let excluded = self.excluded_paths();
         if excluded.contains(&PathBuf::new()) {
             return Err(invalid(&"this command keeps its credentials there: give the software its own directory"));
@@ -106,21 +94,21 @@ impl RunnerSoftware {
                 entries.retain(|name| {
                     let name = name.to_string_lossy();
                     // A user's own runner may need names such as `_internal`.
-                    let is_leftover = if self.relative_paths.is_empty() {
+                    let is_leftover = if relative_paths.is_empty() {
                         matches!(&*name, "_work" | "_diag")
                     } else {
                         name.starts_with('_')
                     };
-                    !(is_leftover || name.starts_with('.')) || self.settings_files.contains(&&*name)
+                    !(is_leftover || name.starts_with('.')) || settings_files.contains(&&*name)
                 });
                 let entries = remove_excluded(&path, entries, &excluded).map_err(|error| invalid(&error))?;
 
-                let program = self.relative_paths.iter().find_map(|wanted| find_program(&path, Path::new(wanted)));
+                let program = relative_paths.iter().find_map(|wanted| find_program(&path, Path::new(wanted)));
                 (path, entries, program)
             }
         };
 
-        if let Some(wanted) = self.relative_paths.first() {
+        if let Some(wanted) = relative_paths.first() {
             let file = top.join(
                 program.as_ref().ok_or_else(|| invalid(&format_args!("the directory does not contain {wanted}")))?,
             );
@@ -149,41 +137,15 @@ impl RunnerSoftware {
         Ok(self.resolve()?.map(|(files, _)| files))
     }
 
-    /// Builds the command line and environment that run a shell script in place of the runner. The script finds the
-    /// runner's path in `$program`, and the variables in `env` override those in `user_env`.
-    pub fn script_command(
-        &self,
-        script: &'static str,
-        env: HashMap<String, String>,
-        user_env: &HashMap<String, String>,
-    ) -> (Vec<String>, HashMap<String, String>) {
-        self.command(LaunchSpec { script, env, ..LaunchSpec::default() }, user_env)
-    }
-
-    /// Builds the command line and environment that start a runner on its worker, merging in the user's `--env`
-    /// variables.
-    pub(crate) fn command(
-        &self,
-        launch: LaunchSpec,
-        user_env: &HashMap<String, String>,
-    ) -> (Vec<String>, HashMap<String, String>) {
-        let mut env = user_env.clone();
-        env.extend(launch.env);
-        if !launch.command.is_empty() {
-            return (launch.command, env);
-        }
+    /// Returns the command line that runs a shell script on a worker, and adds what that needs to `env`. The script
+    /// finds the runner's path in `$program`.
+    pub fn script_command(&self, script: &str, env: &mut HashMap<String, String>) -> Vec<String> {
         // Pass the script in a variable, to keep the command short in job and process listings.
-        env.insert(
-            "RUNNER_SCRIPT".to_owned(),
-            format!("{LAUNCH_SCRIPT_PRELUDE}{JOB_ENVIRONMENT_SCRIPT}{}", launch.script),
-        );
-        let sent =
-            self.resolve().ok().flatten().and_then(|(_, program)| program).filter(|_| !self.relative_paths.is_empty());
-        let programs = sent.map_or_else(|| self.installed.clone(), |program| vec![format!("./{}", program.display())]);
-        (
-            ["sh", "-c", r#"eval "$RUNNER_SCRIPT""#, "runner"].map(str::to_owned).into_iter().chain(programs).collect(),
-            env,
-        )
+        env.insert("RUNNER_SCRIPT".to_owned(), format!("{LAUNCH_SCRIPT_PRELUDE}{JOB_ENVIRONMENT_SCRIPT}{script}"));
+        let RunnerProgram { relative_paths, installed, .. } = &self.program;
+        let sent = self.resolve().ok().flatten().and_then(|(_, sent)| sent).filter(|_| !relative_paths.is_empty());
+        let programs = sent.map_or_else(|| installed.clone(), |program| vec![format!("./{}", program.display())]);
+        ["sh", "-c", r#"eval "$RUNNER_SCRIPT""#, "runner"].map(str::to_owned).into_iter().chain(programs).collect()
     }
 }
 

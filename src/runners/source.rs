@@ -53,6 +53,11 @@ pub(crate) trait CiSystem {
         Ok(None)
     }
 
+    /// Returns `true` if every job that a runner for `job` can take has the same value of this label.
+    fn is_label_certain(&self, _job: &CiJob, _label: &str) -> bool {
+        true
+    }
+
     /// Registers a runner with the CI server and returns how to launch it, or `None` if its job is no longer available.
     async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError>;
 
@@ -189,24 +194,14 @@ pub fn ci_origin(labels: &HashMap<String, String>) -> Option<&str> {
 }
 
 /// The result of a CI job, as shown in the `job-result` label.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum JobResult {
     Succeeded,
     Failed,
     Cancelled,
     /// Neither the CI server nor the runner reported a result.
     Unknown,
-}
-
-impl JobResult {
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Succeeded => "succeeded",
-            Self::Failed => "failed",
-            Self::Cancelled => "cancelled",
-            Self::Unknown => "unknown",
-        }
-    }
 }
 
 /// An event that was recognized in a runner's output.
@@ -233,6 +228,14 @@ pub(crate) struct RunnerRegistration {
     /// Whether the runner has been sent its stop signal. Many runners abort their job on a second one.
     #[serde(default)]
     pub(crate) is_signalled: bool,
+    /// The version of the pool's settings when the runner got its worker.
+    #[serde(default)]
+    pub(crate) pool_generation: u64,
+    /// The [`CiSystem::identity`] for which the runner was started, if that has a CI server.
+    pub(crate) source: Option<String>,
+    /// Whether the engine now has another identity. Its server then neither counts the runner nor has to know it.
+    #[serde(skip)]
+    pub(crate) is_foreign: bool,
 }
 
 /// The information about the current runners that is needed to poll a CI server for jobs.

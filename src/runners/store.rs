@@ -3,7 +3,6 @@
 //!
 //! ```text
 //!   lock            held by the engine that is using the directory
-//!   source.note     a hash of the identity of that engine's CI system
 //!   EPOCH.json      a runner's lease, name and job; never a credential of the CI server
 //!   NAME.note       a value that a source wants to keep across restarts
 //! ```
@@ -24,7 +23,6 @@ use crate::source::RunnerRegistration;
 
 /// How long to wait for a locked directory, which another engine may only be inspecting as it starts.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(200);
-const SOURCE_NOTE_NAME: &str = "source";
 
 #[derive(Debug)]
 pub(crate) struct StateStore {
@@ -65,32 +63,18 @@ impl StateStore {
         }
     }
 
-    /// Looks for runners in the default state directories that no engine is using. A restart with other settings can
-    /// leave runners there.
-    ///
-    /// Moves the runners into this store if they belong to the CI system with this `identity`, or to this service.
-    /// Otherwise returns them with their directories.
-    pub(crate) fn collect_orphans<F: Frontend>(&self, identity: &str) -> Result<Vec<(PathBuf, LeaseKey)>, Error> {
-        let source = blake3::hash(identity.as_bytes()).to_string();
-        self.write_note(SOURCE_NOTE_NAME, &source);
+    /// Lists the runners in the default state directories that no engine is using, with their directories. A restart
+    /// with other settings can leave runners there.
+    pub(crate) fn find_orphans<F: Frontend>() -> Vec<(PathBuf, LeaseKey)> {
         let entries = F::default_state_directory().ok().and_then(|parent| fs::read_dir(parent).ok());
-        let mut orphans = Vec::new();
+        let stores = entries.into_iter().flatten().flatten().filter_map(|entry| Self::open_unused(entry.path()));
+        stores.flat_map(|it| it.load::<F>().into_iter().map(move |(key, _)| (it.directory.clone(), key))).collect()
+    }
 
-        for directory in entries.into_iter().flatten().flatten().map(|entry| entry.path()) {
-            let lock = File::options().write(true).open(directory.join("lock"));
-            let Some(lock) = lock.ok().filter(|lock| lock.try_lock().is_ok()) else { continue };
-            let other = Self { directory, _lock: LockedFile(lock) };
-
-            for (key, runner) in other.load::<F>() {
-                if F::owns_default_state_directory() || other.read_note(SOURCE_NOTE_NAME) == source {
-                    self.save::<F>(&key, &runner)?;
-                    other.remove(&key);
-                } else {
-                    orphans.push((other.directory.clone(), key));
-                }
-            }
-        }
-        Ok(orphans)
+    /// Opens and locks an existing state directory. Returns `None` if an engine is using it.
+    pub(crate) fn open_unused(directory: PathBuf) -> Option<Self> {
+        let lock = File::options().write(true).open(directory.join("lock")).ok()?;
+        lock.try_lock().is_ok().then(|| Self { directory, _lock: LockedFile(lock) })
     }
 
     /// Loads the runners of the previous run, oldest first.

@@ -90,6 +90,10 @@ class Farm(Dev):
         done = self.try_run(*arguments, env=self.environment | environment, timeout=60)
         return done.returncode, done.stdout + done.stderr
 
+    def runner_output(self) -> str:
+        """Returns the output of all runners that have got a worker."""
+        return "".join(self.fails("logs", name)[1] for name, _ in self.jobs() if name.startswith("w-"))
+
     def let_job_finish(self, job):
         """Creates `$HOME/go`, which the job waits for. Ignores the exit status, since the lease may end first."""
         self.fails("exec", job, "--", "sh", "-c", 'touch "$HOME/go"')

@@ -15,9 +15,9 @@ TOKEN = "ghp_emulator"
 
 
 class Github:
-    def __init__(self, farm, *flags):
+    def __init__(self, farm, *flags, directory="actions-runner"):
         self.farm, port = farm, next(farm.ports)
-        self.url, self.software = f"http://127.0.0.1:{port}", farm.directory / "actions-runner"
+        self.url, self.software = f"http://127.0.0.1:{port}", farm.directory / directory
         farm.spawn("github", TOOLS / "bin/scaleset-emulator", "--port", str(port), "--long-poll-ms", "2000", *flags)
         # Imitate the directory of a runner that has been registered and has updated itself.
         for name in ["bin.2.400.0", "externals", "_work"]:

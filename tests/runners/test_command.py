@@ -1,8 +1,12 @@
 """Tests `remuda runners command`, which supports any runner that runs one job and exits."""
 
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
 import pytest
 
-from farm import Farm, readiness
+from farm import Farm, needs_fresh_root, readiness, require
 from remuda_testbed import until
 
 # A runner that waits for a job. It exits on SIGQUIT unless it is running one.
@@ -71,7 +75,7 @@ def test_a_job_that_fails_after_the_stop_signal_has_its_status(farm):
         "trap 'exit 3' QUIT; echo ready; while sleep 0.1; do :; done",
     ]
     engine = farm.runners("command", *words)
-    until(lambda: "ready" in farm.fails("logs")[1])
+    until(lambda: "ready" in farm.runner_output())
     engine.stop()
     assert [job["exitCode"] for job in farm.query("jobs")["jobs"]] == [3]
 
@@ -81,7 +85,7 @@ def test_the_stop_signal_reaches_only_the_runner_and_only_once(farm):
     runner = f"trap 'echo signalled' TERM; ({step}) & echo ready; until wait; do :; done"
     words = ["command", "--stop-signal", "TERM", "--on-stop", "finish", "--", "sh", "-c", runner]
     engine = farm.runners(*words)
-    until(lambda: "ready" in farm.fails("logs")[1])
+    until(lambda: "ready" in farm.runner_output())
     [(name, _)] = farm.live()
 
     engine.terminate()
@@ -100,7 +104,7 @@ def test_the_stop_signal_reaches_only_the_runner_and_only_once(farm):
 def test_the_stop_signal_reaches_the_runner_of_a_wrapper_that_ignores_it(farm):
     runner = "trap 'exit 3' QUIT; ulimit -c 0; echo ready; while :; do sleep 0.1; done"
     engine = farm.runners("command", "--stop-signal", "QUIT", "--", "bash", "-c", 'sh -c "$0"; exit $?', runner)
-    until(lambda: "ready" in farm.fails("logs")[1])
+    until(lambda: "ready" in farm.runner_output())
 
     engine.stop()
     assert [job.get("exitCode") for job in farm.query("jobs")["jobs"]] == [3]
@@ -136,43 +140,58 @@ def test_the_stop_signal_spares_wrappers_and_steps(new_farm):
 
 def test_a_runner_that_dies_of_the_stop_signal_may_have_had_a_job(farm):
     engine = farm.runners("command", "--stop-signal", "TERM", "--", "sh", "-c", "echo ready; exec sleep 600")
-    until(lambda: "ready" in farm.fails("logs")[1])
+    until(lambda: "ready" in farm.runner_output())
     engine.stop()
 
     [job] = farm.query("jobs")["jobs"]
     assert "its result is unknown" in job["stopReason"]
 
 
-@pytest.mark.parametrize("option", ["--selector=!gpu", "--pool=other"])
-def test_a_restart_with_other_options_takes_over_the_runners(farm: Farm, option: str) -> None:
-    farm.run("pool", "create", "other")
-    runner = ["--", "sh", "-c", 'echo ready; until [ -e "$HOME/go" ]; do sleep 0.1; done']
-    engine = farm.runners("command", "--pool=default", *runner)
-    name = until(lambda: next((name for name, _ in farm.live() if name.startswith("w-")), None))
-    until(lambda: "ready" in farm.fails("logs", name)[1])
-    engine.kill()
-
-    farm.runners("command", option, *runner).says("ready")
-    farm.let_job_finish(name)
-    until(lambda: (name, "succeeded") in farm.jobs(), 30)
-
-
-@pytest.mark.parametrize("is_packaged_unit", [False, True])
-def test_a_restart_with_another_command_reports_or_takes_over_the_runners(farm, is_packaged_unit):
-    if is_packaged_unit:
+@pytest.mark.parametrize("case", ["packaged unit", "expiring lease", "another service"])
+@pytest.mark.parametrize("change", [["--selector=!gpu"], ["--", "sleep", "600"]], ids=["selector", "command"])
+def test_other_arguments_take_over_a_runner_unless_its_service_can_come_back(
+    farm: Farm, change: list[str], case: str
+) -> None:
+    if case == "packaged unit":
         home = str(farm.directory / "remuda-runners-ci")
         farm.environment |= {"XDG_STATE_HOME": home, "STATE_DIRECTORY": home}
-    engine = farm.runners("command", "--", "sh", "-c", 'echo ready; until [ -e "$HOME/go" ]; do sleep 0.1; done')
-    name = until(lambda: next((name for name, _ in farm.live() if name.startswith("w-")), None))
+    if case == "expiring lease":
+        farm.run("pool", "update", "default", "--set=lease.max=36s")
+    runner = ["--", "sh", "-c", 'echo ready; until [ -e "$HOME/go" ]; do sleep 0.1; done']
+    engine = farm.runners("command", *runner)
+    until(lambda: "ready" in farm.runner_output())
+    [(name, _)] = farm.live()
     engine.stop()
     assert "the client was dropped" not in engine.log.read_text()
 
-    engine = farm.runners("command", "--", "sleep", "600").says("ready")
-    if is_packaged_unit:
-        farm.let_job_finish(name)
-        until(lambda: (name, "succeeded") in farm.jobs())
-    else:
-        engine.says(f"{name} on default/{name[:3]} was left running")
+    other = farm.runners("command", *change, *([] if "--" in change else runner)).says("ready")
+    if case == "another service":
+        until(lambda: len(farm.live()) == 2)
+        farm.runners("command", *runner).says("ready")
+
+    farm.let_job_finish(name)
+    until(lambda: (name, "succeeded") in farm.jobs())
+    assert (f"taking over {name}" in other.log.read_text()) == (case != "another service")
+
+
+@needs_fresh_root
+def test_an_idle_runner_is_replaced_when_the_pools_root_changes(new_farm: Callable[..., Farm]) -> None:
+    farm = new_farm(workers=1)
+    system = farm.directory / "system"
+    (system / "bin").mkdir(parents=True)
+    shutil.copy(require(Path(shutil.which("busybox") or "busybox")), system / "bin/sh")
+
+    def set_version(version: str) -> None:
+        prepare = f"root.prepare=['sh', '-c', 'echo {version} >/version']"
+        farm.run("pool", "update", "default", f"--set=root.from={system}", f"--set={prepare}")
+
+    set_version("old")
+    runner = "trap exit QUIT; echo in the $(cat /version) root; while sleep 0.1; do :; done"
+    farm.runners("command", "--stop-signal", "QUIT", "--", "sh", "-c", runner)
+    until(lambda: "in the old root" in farm.runner_output())
+
+    set_version("new")
+    until(lambda: "in the new root" in farm.runner_output(), 30)
 
 
 def test_a_start_in_another_cluster_leaves_the_runners_to_their_own(farm, new_farm):
@@ -196,5 +215,5 @@ def test_software_is_uploaded_without_the_state_directory(farm):
     words = ["--software", software, "--state-dir", software / "leases"]
     farm.runners("command", *words, "--", "sh", "-c", "echo has *; exec sleep 600")
 
-    until(lambda: "has " in farm.fails("logs")[1])
-    assert farm.run("logs").split() == ["has", "_internal"]
+    until(lambda: "has " in farm.runner_output())
+    assert farm.runner_output().split() == ["has", "_internal"]

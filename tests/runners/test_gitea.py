@@ -80,6 +80,20 @@ def test_a_repository_can_be_given_its_own_caches_and_has_a_fresh_runner(new_far
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="jobs keep caches only where they have users of their own")
+def test_a_runner_for_any_repository_gets_no_repositorys_caches(new_farm: Callable[..., Farm]) -> None:
+    farm = new_farm(workers=1)
+    farm.run("pool", "update", "default", "--set", "faults.job_key=repository")
+    gitea = Gitea(farm)
+    gitea.repository("web/shop")
+    # The jobs are already waiting, so the runners are started for them.
+    check = "test ! -e ~/.cache/mark && touch ~/.cache/mark"
+    gitea.push("web/shop", first=check, second=check)
+    token = gitea.new_token("write:repository,write:organization")
+    gitea.engine(farm, f"{gitea.url}/web", "--min-idle=1", "--max=1", token=token)
+    gitea.ends("web/shop", ("first", "success"), ("second", "success"))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="jobs keep caches only where they have users of their own")
 def test_no_job_leaves_a_cache_because_gitea_chooses_a_runners_branch(new_farm: Callable[..., Farm]) -> None:
     farm = new_farm(workers=1)
     gitea = Gitea(farm)

@@ -58,6 +58,35 @@ def test_a_killed_engine_is_not_kept_out_by_its_own_session(farm):
     assert farm.jobs(repository="org.repo") == [(held, "succeeded"), (other, "succeeded")]
 
 
+def test_a_job_of_the_previous_scale_set_does_not_keep_a_new_one_waiting(farm: Farm) -> None:
+    github, state = Github(farm), f"--state-dir={farm.directory}/runners"
+    engine = github.engine(state).says("ready")
+    held = github.queue("hold")
+    engine.says(f"{held} of org.repo runs on").stop()
+
+    engine = github.engine(state, "--labels=next").says("ready")
+    [scale_set] = [one["id"] for one in github.ask("state")["scaleSets"] if one["name"] == "next"]
+    job = github.ask("jobs", {"scaleSetId": scale_set, "labels": ["ok"]})["runnerRequestId"]
+    engine.says(f"job-{job} of org.repo on")
+    farm.let_job_finish(held)
+    until(lambda: (held, "succeeded") in farm.jobs())
+
+
+@pytest.mark.slow
+def test_a_job_is_not_ended_because_another_server_does_not_know_its_runner(farm: Farm) -> None:
+    github, state = Github(farm), f"--state-dir={farm.directory}/runners"
+    engine = github.engine(state).says("ready")
+    held = github.queue("hold")
+    engine.says(f"{held} of org.repo runs on").stop()
+
+    engine = Github(farm, directory="other-runner").engine(state).says("ready")
+    # A runner whose job is over is ended after about 70 seconds.
+    with pytest.raises(AssertionError):
+        until(lambda: "abandoned" in engine.log.read_text(), 80)
+    farm.let_job_finish(held)
+    until(lambda: (held, "succeeded") in farm.jobs())
+
+
 @pytest.mark.parametrize("is_cluster_frozen", [False, True])
 def test_a_job_is_remembered_once_its_start_has_been_acknowledged(farm, proxied, is_cluster_frozen):
     """GitHub names a runner's job only once, so a restarted engine can learn it only from its state file."""

@@ -8,9 +8,7 @@ mod frontend;
 use std::path::PathBuf;
 
 use remuda_client::{Acquire, Client};
-use remuda_runners::{
-    BuildkiteSettings, CommandSettings, EngineSettings, GiteaSettings, GithubSettings, OnStop, Provider, RunnerSoftware,
-};
+use remuda_runners::{EngineSettings, GithubApp, Provider, RunnerSoftware, ServerSettings};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::root::root_source;
 use remuda_wire::v1::root_settings::Network;
@@ -42,9 +40,7 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
     };
     let private_paths = private_paths(context, &system);
     let RunnerSetup { provider, args, min_idle, max } = configure_provider(system)?;
-    let software = RunnerSoftware::find(args.software.as_deref(), &provider.program())?.excluding(private_paths);
-    // Check the software again, because its directory may itself be excluded.
-    software.files()?;
+    let software = RunnerSoftware::find(args.software.as_deref(), provider.program(), private_paths)?;
     for path in software.excluded_paths() {
         print_note(format_args!("remuda: {} holds credentials, so --software does not upload it", path.display()));
     }
@@ -73,13 +69,10 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
     let acquire = args.root.image.iter().fold(acquire, Acquire::preferring_image);
     let root = args.root.options()?;
 
-    let on_stop = match args.on_stop {
-        OnStopArg::Leave => OnStop::Leave,
-        OnStopArg::Finish => OnStop::Finish,
-    };
+    let drain = args.on_stop == OnStopArg::Finish;
     let CommonRunnerArgs { idle_timeout, state_dir, admin, .. } = args;
     let settings =
-        EngineSettings { acquire, root, pool, env, software, min_idle, max, idle_timeout, on_stop, state_dir, admin };
+        EngineSettings { acquire, root, pool, env, software, min_idle, max, idle_timeout, drain, state_dir, admin };
 
     let spec = fetch_pool_spec(&client, &settings.pool).await?;
     if only_check {
@@ -94,7 +87,7 @@ pub(crate) async fn run_runners_command(context: &Context, command: RunnersComma
 
     let stop = CancellationToken::new();
     daemon::shut_down_on_signal(&stop)?;
-    if matches!(settings.on_stop, OnStop::Finish) {
+    if drain {
         daemon::service_manager::extend_stop_timeout(&stop);
     }
     Ok(provider.run::<CliFrontend>(client, settings, &stop).await?)
@@ -118,41 +111,24 @@ fn private_paths(context: &Context, system: &CiSystemCommand) -> Vec<PathBuf> {
 fn configure_provider(system: CiSystemCommand) -> Result<RunnerSetup, Failure> {
     Ok(match system {
         CiSystemCommand::Gitea(args) => {
-            let provider = Provider::gitea(&GiteaSettings {
-                url: args.url,
-                insecure: args.server.insecure,
-                token_file: args.gitea_token_file,
-                labels: args.labels,
-                config_file: args.config,
-                has_idle_runners: args.idle.min_idle > 0,
-            })?;
+            let server =
+                ServerSettings { url: args.url, insecure: args.server.insecure, token_file: args.gitea_token_file };
+            let provider = Provider::gitea(&server, &args.labels, args.config.as_deref(), args.idle.min_idle > 0)?;
             RunnerSetup { provider, args: args.runners, min_idle: args.idle.min_idle, max: args.server.max }
         }
         CiSystemCommand::Github(args) => {
-            let provider = Provider::github(&GithubSettings {
-                url: args.url,
-                insecure: args.server.insecure,
-                token_file: args.github_token_file,
-                app_key_file: args.app_key_file,
-                app_id: args.app_id,
-                app_installation: args.app_installation,
-                labels: args.labels,
-                group: args.group,
-                owner: user_at_host(),
-            })?;
+            let server =
+                ServerSettings { url: args.url, insecure: args.server.insecure, token_file: args.github_token_file };
+            let app = args.app_key_file.zip(args.app_id).zip(args.app_installation);
+            let app = app.map(|((key_file, id), installation)| GithubApp { key_file, id, installation });
+            let provider = Provider::github(&server, app, &args.labels, args.group, user_at_host())?;
             RunnerSetup { provider, args: args.runners, min_idle: args.idle.min_idle, max: args.server.max }
         }
         CiSystemCommand::Buildkite(args) => {
-            let provider = Provider::buildkite(&BuildkiteSettings {
-                url: args.url,
-                insecure: args.server.insecure,
-                token_file: args.buildkite_token_file,
-                queue: args.queue,
-                tags: args.tags,
-                owner: user_at_host(),
-                pool: args.runners.pool.clone(),
-                selector: args.runners.selector.clone(),
-            })?;
+            let server =
+                ServerSettings { url: args.url, insecure: args.server.insecure, token_file: args.buildkite_token_file };
+            let engine = format!("{} {} {:?} {}", user_at_host(), args.queue, args.runners.pool, args.runners.selector);
+            let provider = Provider::buildkite(&server, args.queue, &args.tags, &engine)?;
             RunnerSetup { provider, args: args.runners, min_idle: 0, max: args.server.max }
         }
         CiSystemCommand::Command(args) => {
@@ -164,8 +140,7 @@ fn configure_provider(system: CiSystemCommand) -> Result<RunnerSetup, Failure> {
                 SignalArg::Usr1 => Signal::USR1,
             });
             let env = parse_env_args(&args.runners.env)?;
-            let provider =
-                Provider::command(&CommandSettings { command: args.command, env, count: args.count, stop_signal });
+            let provider = Provider::command(args.command, &env, args.count, stop_signal);
             RunnerSetup { provider, args: args.runners, min_idle: 0, max: Some(args.count) }
         }
     })

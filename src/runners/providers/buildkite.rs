@@ -24,9 +24,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::{AnyCiSystem, Provider};
 use crate::error::Error;
 use crate::http::{CiServerError, CiToken, HttpClient};
-use crate::settings::BuildkiteSettings;
+use crate::settings::ServerSettings;
 use crate::source::{
     CiJob, CiSystem, DismissalResult, JobResult, JobStatus, LaunchSpec, PollRequest, PolledJobs, RunnerProgram,
     RunnerRegistration, env_map,
@@ -101,27 +102,24 @@ struct JobPage {
     page_info: Value,
 }
 
-impl Buildkite {
-    pub(super) fn new(settings: &BuildkiteSettings) -> Result<Self, Error> {
-        let (http, url) = HttpClient::for_url(&settings.url, settings.insecure)?;
-        let token = CiToken::load(settings.token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
+impl Provider {
+    /// Creates a provider for a Buildkite queue, whose agents have these further `KEY=VALUE` tags. `engine` must differ
+    /// from that of other engines and stay the same across restarts, because the stack's key is derived from it.
+    pub fn buildkite(server: &ServerSettings, queue: String, tags: &[String], engine: &str) -> Result<Self, Error> {
+        let (http, url) = HttpClient::for_url(&server.url, server.insecure)?;
+        let token = CiToken::load(server.token_file.as_deref(), "--buildkite-token-file", "BUILDKITE_AGENT_TOKEN")?;
 
-        let tags: Vec<_> = settings.tags.iter().map(|tag| tag.trim().to_owned()).collect();
+        let tags: Vec<_> = tags.iter().map(|tag| tag.trim().to_owned()).collect();
         let mut tags = parse_labels("--tags", &tags).map_err(Error::usage)?;
-        tags.insert("queue".to_owned(), settings.queue.clone());
+        tags.insert("queue".to_owned(), queue.clone());
 
-        // Each engine is a separate stack, with a key that stays the same across restarts.
-        let own = format!("{} {} {:?} {}", settings.owner, settings.queue, settings.pool, settings.selector);
-        let stack = format!("remuda-{}", &blake3::hash(own.as_bytes()).to_hex()[..12]);
-
-        let url = url.as_str().trim_end_matches('/').to_owned();
-        Ok(Self {
+        Ok(Self(AnyCiSystem::Buildkite(Box::new(Buildkite {
             http,
-            url,
+            url: url.as_str().trim_end_matches('/').to_owned(),
             token,
-            queue: settings.queue.clone(),
+            queue,
             tags,
-            stack,
+            stack: format!("remuda-{}", &blake3::hash(engine.as_bytes()).to_hex()[..12]),
             is_registered: Cell::new(false),
             next_poll: Cell::new(Instant::now()),
             attempts: RefCell::default(),
@@ -130,9 +128,11 @@ impl Buildkite {
             reservations: Batcher::default(),
             job_tokens: Batcher::default(),
             job_states: Batcher::default(),
-        })
+        }))))
     }
+}
 
+impl Buildkite {
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.http.request(method, &format!("{}/stacks/{path}", self.url)).header("accept", "application/json")
     }

@@ -6,11 +6,12 @@
 mod gitlab;
 
 use std::cell::Cell;
+use std::collections::HashMap;
 
 use rustix::process::Signal;
 
+use super::{AnyCiSystem, Provider};
 use crate::http::CiServerError;
-use crate::settings::CommandSettings;
 use crate::source::{
     CiJob, CiSystem, DismissalResult, LaunchSpec, PollRequest, PolledJobs, RunnerProgram, RunnerRegistration,
     RunnerReport, env_map,
@@ -26,15 +27,18 @@ pub(super) struct CommandProvider {
     was_polled: Cell<bool>,
 }
 
-impl CommandProvider {
-    pub(super) fn new(settings: &CommandSettings) -> Self {
-        Self {
-            argv: settings.command.clone(),
-            count: settings.count,
-            stop_signal: settings.stop_signal,
-            gitlab: GitlabRunner::recognize(&settings.command, &settings.env),
-            was_polled: Cell::new(false),
-        }
+impl Provider {
+    /// Creates a provider that keeps `count` runners alive. `argv` must not be empty, and `env` has their variables.
+    /// Without a `stop_signal`, they are never asked to exit.
+    pub fn command(
+        argv: Vec<String>,
+        env: &HashMap<String, String>,
+        count: usize,
+        stop_signal: Option<Signal>,
+    ) -> Self {
+        let gitlab = GitlabRunner::recognize(&argv, env);
+        let provider = CommandProvider { argv, count, stop_signal, gitlab, was_polled: Cell::new(false) };
+        Self(AnyCiSystem::Command(Box::new(provider)))
     }
 }
 

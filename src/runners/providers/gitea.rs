@@ -14,6 +14,7 @@ mod config;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
+use std::path::Path;
 use std::time::Duration;
 
 use remuda_daemon::escape::line;
@@ -23,9 +24,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::{AnyCiSystem, Provider};
 use crate::error::Error;
 use crate::http::{CiServerError, CiToken, HttpClient, none_if_not_found};
-use crate::settings::GiteaSettings;
+use crate::settings::ServerSettings;
 use crate::source::{
     CiJob, CiSystem, DismissalResult, JobResult, LaunchSpec, Limitation, PollRequest, PolledJobs, RunnerProgram,
     RunnerRegistration, env_map,
@@ -141,27 +143,31 @@ fn path_after_rename(path: &str, error: &CiServerError) -> Option<String> {
     (is_renamed && (new_path.starts_with("repos/") || new_path.starts_with("orgs/"))).then(|| new_path.to_owned())
 }
 
-impl Gitea {
-    pub(super) fn new(settings: &GiteaSettings) -> Result<Self, Error> {
-        let (http, url) = HttpClient::for_url(&settings.url, settings.insecure)?;
-        let token = CiToken::load(settings.token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?;
+impl Provider {
+    /// Creates a provider for the Gitea jobs that run on `labels`. `config` is the user's file for Gitea's runner.
+    pub fn gitea(
+        server: &ServerSettings,
+        labels: &[String],
+        config: Option<&Path>,
+        has_idle_runners: bool,
+    ) -> Result<Self, Error> {
+        let (http, url) = HttpClient::for_url(&server.url, server.insecure)?;
         let on_host = |label: &String| if label.contains(':') { label.clone() } else { format!("{label}:host") };
-        let labels = crate::source::parse_runner_labels(&settings.labels)?.iter().map(on_host).collect();
-        let has_idle_runners = settings.has_idle_runners;
-        let next_poll = Cell::new(Instant::now());
-        Ok(Self {
+        Ok(Self(AnyCiSystem::Gitea(Box::new(Gitea {
             http,
             url,
-            token,
-            labels,
-            config: config::build_runner_config(settings.config_file.as_deref())?,
+            token: CiToken::load(server.token_file.as_deref(), "--gitea-token-file", "GITEA_TOKEN")?,
+            labels: crate::source::parse_runner_labels(labels)?.iter().map(on_host).collect(),
+            config: config::build_runner_config(config)?,
             has_idle_runners,
             place: OnceCell::new(),
-            next_poll,
+            next_poll: Cell::new(Instant::now()),
             logged_mismatches: RefCell::default(),
-        })
+        }))))
     }
+}
 
+impl Gitea {
     fn label_names(&self) -> Vec<&str> {
         self.labels.iter().map(|label| label_name(label)).collect()
     }
@@ -286,6 +292,7 @@ impl Gitea {
             none_if_not_found(self.call(Method::GET, &gitea_scope.server, &known.id).await)?;
         Ok(match listed.filter(|listed| listed.is_taken_by(runner)) {
             Some(listed) => self.job_from_listing(gitea_scope, &listed),
+            None if runner.is_foreign => known.clone(),
             // The job was deleted or is being rerun.
             None => CiJob { result: Some(JobResult::Cancelled), ..known.clone() },
         })
@@ -394,6 +401,10 @@ impl CiSystem for Gitea {
         let waiting = queued.iter().map(|job| self.job_from_listing(gitea_scope, job)).collect();
         let any = CiJob { group: gitea_scope.scope.clone(), ..CiJob::default() };
         Ok(PolledJobs { waiting, counted: 0, any, taken })
+    }
+
+    fn is_label_certain(&self, job: &CiJob, label: &str) -> bool {
+        job.group.starts_with("repos/") && matches!(label, "repository" | "owner")
     }
 
     async fn register(&self, runner: &RunnerRegistration) -> Result<Option<LaunchSpec>, CiServerError> {

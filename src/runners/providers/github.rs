@@ -19,9 +19,10 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
+use super::{AnyCiSystem, Provider};
 use crate::error::Error;
 use crate::http::{CiServerError, none_if_not_found};
-use crate::settings::GithubSettings;
+use crate::settings::{GithubApp, ServerSettings};
 use crate::source::{
     CiJob, CiSystem, DismissalResult, JobResult, JobStatus, LaunchSpec, PollRequest, PolledJobs, RunnerProgram,
     RunnerRegistration, RunnerReport, env_map,
@@ -97,25 +98,31 @@ struct ListResponse {
     value: Option<Vec<Value>>,
 }
 
-impl Github {
-    pub(super) fn new(settings: &GithubSettings) -> Result<Self, Error> {
-        let service = ActionsService::new(settings)?;
-        let labels = crate::source::parse_runner_labels(&settings.labels)?;
-        let (set, session, last_message, assigned) = Default::default();
-        Ok(Self {
-            service,
-            labels,
+impl Provider {
+    /// Creates a provider for the GitHub jobs that run on `labels`. `owner` is the `USER@HOST` that runs this process.
+    pub fn github(
+        server: &ServerSettings,
+        app: Option<GithubApp>,
+        labels: &[String],
+        group: Option<String>,
+        owner: String,
+    ) -> Result<Self, Error> {
+        Ok(Self(AnyCiSystem::Github(Box::new(Github {
+            service: ActionsService::new(server, app)?,
+            labels: crate::source::parse_runner_labels(labels)?,
             dropped_labels: RefCell::default(),
-            group: settings.group.clone(),
-            owner: settings.owner.clone(),
-            set,
-            session,
-            last_message,
+            group,
+            owner,
+            set: Cell::default(),
+            session: RefCell::default(),
+            last_message: Cell::default(),
             unacknowledged_message: Cell::default(),
-            assigned,
-        })
+            assigned: Cell::default(),
+        }))))
     }
+}
 
+impl Github {
     async fn fetch_first_item(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Value>, CiServerError> {
         let listed: ListResponse = self.service.call(Method::GET, path, |request| request.query(query)).await?;
         Ok(listed.value.unwrap_or_default().into_iter().next())
@@ -127,6 +134,11 @@ impl Github {
         group
             .and_then(|group| group["id"].as_u64())
             .ok_or_else(|| CiServerError::refusal(format!("there is no runner group {name}")))
+    }
+
+    async fn find_scale_set(&self, group: u64) -> Result<Option<Value>, CiServerError> {
+        let query = [("runnerGroupId", &*group.to_string()), ("name", &self.labels[0])];
+        self.fetch_first_item(SCALE_SETS_PATH, &query).await
     }
 
     /// Creates or updates the scale set with the configured labels, and returns its ID. Runner self-updates are
@@ -141,9 +153,7 @@ impl Github {
             "labels": labels,
             "RunnerSetting": { "disableUpdate": true }
         });
-        let known =
-            self.fetch_first_item(SCALE_SETS_PATH, &[("runnerGroupId", &group.to_string()), ("name", name)]).await?;
-        let (method, path) = match known.and_then(|set| set["id"].as_u64()) {
+        let (method, path) = match self.find_scale_set(group).await?.and_then(|set| set["id"].as_u64()) {
             Some(id) => (Method::PATCH, format!("{SCALE_SETS_PATH}/{id}")),
             None => (Method::POST, SCALE_SETS_PATH.to_owned()),
         };
@@ -318,12 +328,7 @@ impl CiSystem for Github {
     }
 
     async fn connect(&self) -> Result<(), CiServerError> {
-        self.fetch_first_item(
-            SCALE_SETS_PATH,
-            &[("runnerGroupId", &self.group_id().await?.to_string()), ("name", &self.labels[0])],
-        )
-        .await
-        .map(drop)
+        self.find_scale_set(self.group_id().await?).await.map(drop)
     }
 
     fn describe_jobs(&self) -> String {
@@ -377,6 +382,7 @@ impl CiSystem for Github {
     async fn dismiss(&self, runner: &RunnerRegistration) -> Result<DismissalResult, CiServerError> {
         match self.remove_runner(&runner.name).await {
             Err(error) if error.kind.contains("JobStillRunningException") => Ok(DismissalResult::Busy),
+            Ok(false) if runner.is_foreign => Ok(DismissalResult::Busy),
             removed => removed.map(|_| DismissalResult::Removed),
         }
     }

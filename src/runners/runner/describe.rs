@@ -33,7 +33,7 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let mut labels = runner.job.as_ref().map(|job| self.cluster_labels(job)).unwrap_or_default();
         labels.insert("runner".to_owned(), runner.name.clone());
         let result = runner.job.as_ref().and_then(|job| job.result);
-        labels.extend(result.map(|result| ("job-result".to_owned(), result.as_str().to_owned())));
+        labels.extend(result.map(|result| ("job-result".to_owned(), result.to_string())));
         // After a refusal, the job keeps the name from the acquire.
         !self.client.describe_job(lease.key(), &name, labels).await.is_err_and(|error| should_retry(&error))
     }

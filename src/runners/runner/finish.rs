@@ -170,13 +170,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             (RunnerEnd::Exited(..), Some(job)) => {
                 self.reset_backoff(&wanted.group);
                 let result = job.result.filter(|result| *result != JobResult::Unknown);
-                let result = result.map_or("its result is not known", JobResult::as_str);
+                let result = result.map_or_else(|| "its result is not known".to_owned(), |result| result.to_string());
                 tracing::info!("{} on {worker}: {result}", job_title(&job));
             }
             (RunnerEnd::Exited(0, _), None) if !self.has_ci_server() && !runner.is_dismissed.get() => {
                 self.reset_backoff(&wanted.group);
-                let result =
-                    runner.printed_result.get().map(|result| format!("; its job's result: {}", result.as_str()));
+                let result = runner.printed_result.get().map(|result| format!("; its job's result: {result}"));
                 tracing::info!("{name} on {worker} has ended with status 0{}", result.unwrap_or_default());
             }
             (RunnerEnd::Exited(status, _), None) if *status != 0 || !runner.is_dismissed.get() => {

@@ -15,7 +15,6 @@
 //! * No worker is returned with `FAILURE`. A failed CI job is not the worker's fault, and software that cannot start
 //!   fails on every worker, so counting either against workers would empty the pool.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use super::Runner;
@@ -47,27 +46,25 @@ pub(super) enum RunnerEnd {
 }
 
 impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
-    /// Takes a runner through its whole lifecycle, from leasing a worker to unregistering, and then removes it from the
-    /// list of runners.
-    pub(crate) async fn run_runner(&self, runner: Rc<Runner>) {
+    /// Takes a runner through its whole lifecycle, from leasing a worker to unregistering.
+    pub(crate) async fn run_lifecycle(&self, runner: &Runner) {
         let adopted = runner.lease.get();
         let lease = match adopted {
             Some(lease) => Some(lease.clone()),
-            None => self.acquire_worker(&runner).await,
+            None => self.acquire_worker(runner).await,
         };
         if let Some(lease) = lease {
             // Store the lease so that `remuda logs` and `remuda shell` can find it while the runner lives.
             let stored = F::publish_lease(lease.key());
-            let end = match if adopted.is_some() { Ok(()) } else { self.start(&runner, &lease).await } {
-                Ok(()) => self.supervise(&runner, &lease).await,
+            let end = match if adopted.is_some() { Ok(()) } else { self.start(runner, &lease).await } {
+                Ok(()) => self.supervise(runner, &lease).await,
                 Err(end) => end,
             };
-            self.finish(&runner, &lease, end).await;
+            self.finish(runner, &lease, end).await;
             drop(stored);
-            self.unregister(&runner).await;
+            self.unregister(runner).await;
             self.store.remove(lease.key());
         }
-        self.remove_runner(&runner);
     }
 }
 
@@ -75,6 +72,6 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
 ///
 /// In addition to transient errors, a runner retries every error that the cluster did not send, such as a rejection by
 /// a proxy, because giving up could abandon a running CI job. That includes the library's own permanent errors.
-pub(super) fn should_retry(error: &remuda_client::Error) -> bool {
+pub(crate) fn should_retry(error: &remuda_client::Error) -> bool {
     error.is_transient() || !error.is_from_cluster()
 }

@@ -113,8 +113,8 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             }
 
             let is_over = known.job.is_some() && !runner.has_running_job();
-            let is_known_idle =
-                known.job.is_none() && !runner.may_have_job() && self.has_ci_server() && self.is_server_reachable();
+            let is_observed = self.has_ci_server() && self.is_server_reachable() && !known.is_foreign;
+            let is_known_idle = is_observed && known.job.is_none() && !runner.may_have_job();
             let host_timeout = self.client.host_timeout().unwrap_or(DEFAULT_AGENT_TIMEOUT);
             let silence_timeout = if is_known_idle { RUNNER_EXIT_TIMEOUT.min(host_timeout) } else { host_timeout };
             let silent_for = silent.update_and_get_duration(runner.is_agent_silent.get());

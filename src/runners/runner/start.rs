@@ -26,7 +26,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         let mut acquire = Acquire { ttl: Some(LEASE_TTL), wait: ACQUIRE_TIMEOUT, ..self.settings.acquire.clone() };
         acquire.job = cluster_job_id(&wanted).unwrap_or(acquire.job);
         let key = self.source.job_key(&wanted).await.inspect_err(|error| self.log_server_error(error));
-        let labelled = wanted.clone().with_label("job-key", &key.ok().flatten().unwrap_or_default());
+        let mut labelled = wanted.clone().with_label("job-key", &key.ok().flatten().unwrap_or_default());
+        // The pool may choose caches by any label, and they must suit whichever job the runner gets.
+        let cache_label = self.pool.borrow().spec.as_ref().and_then(|spec| Some(spec.faults.as_ref()?.job_key.clone()));
+        if let Some(label) = cache_label.filter(|label| !self.source.is_label_certain(&wanted, label)) {
+            labelled.labels.remove(&label);
+        }
         acquire.job_labels = self.cluster_labels(&labelled);
         acquire.priority = acquire.priority.saturating_add(wanted.priority);
 
@@ -37,7 +42,10 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
                 Ok(lease) => {
                     let worker = to_label_value(lease.worker().bare());
                     let name = format!("{}-{:08x}", &worker[..worker.len().min(50)], rand::random::<u32>());
-                    runner.registration.borrow_mut().name = name;
+                    let mut registration = runner.registration.borrow_mut();
+                    registration.name = name;
+                    registration.pool_generation = self.pool.borrow().generation;
+                    registration.source = self.has_ci_server().then(|| self.source.identity());
                     runner.lease.get_or_init(|| lease.clone());
                     runner.stage.set(RunnerStage::Starting);
                     return Some(lease);
@@ -66,18 +74,20 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
             sent = self.prepare_worker(runner, lease) => sent.map_err(RunnerEnd::NotStarted)?,
         }
         let launch = self.source.register(&runner.snapshot()).await.map_err(RunnerEnd::NotRegistered)?;
-        let Some(mut launch) = launch else {
+        let Some(launch) = launch else {
             self.remove_waiting_job(&runner.snapshot().wanted);
             return Err(RunnerEnd::Dismissed);
         };
         runner.registration.borrow_mut().id = launch.id;
         self.save_runner(runner);
-        let job = launch.job.take();
-        runner.output.borrow_mut().secret = std::mem::take(&mut launch.secret);
-        let (command, env) = self.settings.software.command(launch, &self.settings.env);
+        runner.output.borrow_mut().secret = launch.secret;
+        let mut env = self.settings.env.clone().into_iter().chain(launch.env).collect();
+        let software = &self.settings.software;
+        let command =
+            if launch.command.is_empty() { software.script_command(launch.script, &mut env) } else { launch.command };
         let started = async { self.client.execution(lease.key())?.merging_output().start(command, env, false).await };
         started.await.map_err(|error| RunnerEnd::NotStarted(error.message().to_owned()))?;
-        job.into_iter().for_each(|job| self.record_job(runner, job));
+        launch.job.into_iter().for_each(|job| self.record_job(runner, job));
         runner.stage.set(RunnerStage::Started);
         Ok(())
     }

@@ -5,8 +5,8 @@
 //! * A message quotes nothing of a response but its status and its error code, because the response could come from a
 //!   service that the caller may not read. It never contains a URL, which could be signed.
 
+use std::io;
 use std::time::{Duration, SystemTime};
-use std::{fmt, io};
 
 use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 use reqwest::{Response, StatusCode};
@@ -18,22 +18,15 @@ use crate::images::PullErrorKind::{self, AccessDenied, Failed, NotFound, Unavail
 const MAX_CODE_BYTES: usize = 40;
 
 /// The server to which a request is sent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, strum::Display)]
 pub(super) enum RequestTarget {
+    #[strum(to_string = "the registry")]
     Registry,
+    #[strum(to_string = "the registry's token service")]
     TokenService,
     /// Another server, with this host name, to which the registry or its token service has redirected the request.
+    #[strum(to_string = "the registry's redirect target {0}")]
     RedirectTarget(String),
-}
-
-impl fmt::Display for RequestTarget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Registry => f.write_str("the registry"),
-            Self::TokenService => f.write_str("the registry's token service"),
-            Self::RedirectTarget(host) => write!(f, "the registry's redirect target {host}"),
-        }
-    }
 }
 
 /// A failed attempt at a request.

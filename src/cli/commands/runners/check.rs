@@ -57,6 +57,9 @@ impl CheckResult {
             "fresh root" => format!("remuda pool update {pool} --set root.from=host"),
             "caches" => format!("remuda pool update {pool} --set cache_bytes=20GiB"),
             "network" if has_root && program.has_loopback_server() => LOOPBACK_ADVICE.to_owned(),
+            "network" if program.has_loopback_server() => {
+                "jobs reach only the loopback ports in their agent's host_ports: add the server's port".to_owned()
+            }
             "network" => {
                 "workers must be able to reach the server and trust its CA; pass any proxy settings with --env"
                     .to_owned()
@@ -91,8 +94,8 @@ pub(super) async fn check_runner_setup(
     }
     let root = spec.root.as_ref().map(|root| format!("from {}", root_source(root))).filter(|from| from != "from ");
     findings.push(CheckResult::new("fresh root", root.ok_or_else(|| "jobs cannot install anything".to_owned())));
-    let caches =
-        (spec.cache_bytes > 0).then(|| format!("{} for each worker", formatting::format_size(spec.cache_bytes)));
+    let size = formatting::format_size(spec.cache_bytes);
+    let caches = (spec.cache_bytes > 0).then(|| format!("{size} for each worker, used only by jobs with a job key"));
     findings.push(CheckResult::new("caches", caches.ok_or_else(|| "each job starts without caches".to_owned())));
 
     let wait = waiting::wait_timeout(None, leases::DEFAULT_WAIT_TIMEOUT);
@@ -143,8 +146,8 @@ async fn inspect_worker(
         ("RUNNER_PORT", port.to_string()),
         ("RUNNER_NEEDS", program.needs.join(" ")),
     ];
-    let env = env.map(|(name, value)| (name.to_owned(), value)).into();
-    let (command, env) = settings.software.script_command(CHECK_SCRIPT, env, &settings.env);
+    let mut env = settings.env.clone().into_iter().chain(env.map(|(name, value)| (name.to_owned(), value))).collect();
+    let command = settings.software.script_command(CHECK_SCRIPT, &mut env);
 
     let execution = client.execution(lease.key())?.merging_output();
     execution.start(command, env, false).await?;

@@ -23,7 +23,6 @@ impl Frontend for CliFrontend {
     const CANCEL_GRACE_PERIOD: Duration = signals::CANCEL_GRACE_PERIOD;
 
     type StoredLease = LeaseFileContent;
-    type LeaseGuard = LeaseFileGuard;
 
     fn default_state_directory() -> Result<PathBuf, Error> {
         // This only fails if there is no home directory, which is a usage error.
@@ -46,7 +45,7 @@ impl Frontend for CliFrontend {
         stored.key(path).ok()
     }
 
-    fn publish_lease(key: &LeaseKey) -> Option<LeaseFileGuard> {
+    fn publish_lease(key: &LeaseKey) -> impl Sized {
         LeaseFileGuard::new(key)
     }
 

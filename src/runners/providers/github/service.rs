@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::error::Error;
 use crate::http::{CiServerError, CiToken, HttpClient};
-use crate::settings::GithubSettings;
+use crate::settings::{GithubApp, ServerSettings};
 
 /// The tolerated difference between our clock and GitHub's, in seconds.
 const CLOCK_SKEW_SECS: i64 = 60;
@@ -36,8 +36,8 @@ pub(super) struct ActionsService {
     /// The API path of the scope that owns the runners: `repos/OWNER/NAME`, `orgs/NAME` or `enterprises/NAME`.
     pub(super) scope: String,
     secret: CiToken,
-    /// The GitHub App's ID and installation ID. If set, `secret` is the app's private key.
-    app: Option<(String, u64)>,
+    /// The GitHub App. If set, `secret` is its private key.
+    app: Option<GithubApp>,
     admin: RefCell<Option<AdminCredentials>>,
 }
 
@@ -53,19 +53,18 @@ struct IssuedToken {
 }
 
 impl ActionsService {
-    pub(super) fn new(settings: &GithubSettings) -> Result<Self, Error> {
-        let (http, mut url) = HttpClient::for_url(&settings.url, settings.insecure)?;
+    pub(super) fn new(server: &ServerSettings, app: Option<GithubApp>) -> Result<Self, Error> {
+        let (http, mut url) = HttpClient::for_url(&server.url, server.insecure)?;
         let (api, scope, path) = parse_github_url(&url).ok_or_else(|| {
             Error::usage(format!(
                 "{url} is not the URL of a repository, organization or enterprise, such as https://github.com/my-org"
             ))
         })?;
         url.set_path(&path);
-        let secret = match &settings.app_key_file {
-            Some(file) => CiToken::from_file(file, "--app-key-file")?,
-            None => CiToken::load(settings.token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
+        let secret = match &app {
+            Some(app) => CiToken::from_file(&app.key_file, "--app-key-file")?,
+            None => CiToken::load(server.token_file.as_deref(), "--github-token-file", "GITHUB_TOKEN")?,
         };
-        let app = settings.app_id.clone().zip(settings.app_installation);
         Ok(Self { http, url, api, scope, secret, app, admin: RefCell::default() })
     }
 
@@ -77,7 +76,7 @@ impl ActionsService {
         let post =
             |path: &str| self.http.request(Method::POST, &format!("{}/{path}", self.api)).header("content-length", 0);
         let mut token = self.secret.read()?;
-        if let Some((id, installation)) = &self.app {
+        if let Some(GithubApp { id, installation, .. }) = &self.app {
             let request = post(&format!("app/installations/{installation}/access_tokens"));
             token = self.http.send::<IssuedToken>(request, "Bearer", &sign_app_jwt(id, &token)?).await?.token;
         }
