@@ -30,14 +30,13 @@ umount ~/mounted/opt; touch ~/mounted/opt/tool; recheck; failed_builds; job 'ls 
 #> tool
 
 ## a mount among the host's software fails the build, unless the pool shows it
-hide_unrelated_software; mkdir -m 755 /opt/tools; mount -t tmpfs -o mode=755 none /opt/tools; touch /opt/tools/lint
+hide_unrelated_software; mkdir -m 755 /opt/{data,tools}; mount -t tmpfs -o mode=755 none /opt/tools; touch /opt/tools/lint
 dev --root ~/system; set_root root.from=host cleaning.attempts=1; failed_builds
 #> root.from: /opt/tools is another file system, which is not copied{}
 set_root 'root.show=["/opt/tools"]'; job 'ls /opt/tools'
 #> lint
 
 # Files count as a change even if their names suggest a service's data.
-mkdir -m 755 /opt/data; recheck
 (umask 022; echo new > /opt/data/rules; echo new > /opt/rules.db); recheck; job 'cat /opt/data/rules /opt/rules.db'
 #> new
 #> new
