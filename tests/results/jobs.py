@@ -265,6 +265,9 @@ class Job:
         if has_lost_source or checkout.restructured > self.submitted:
             checkout.clean()
         checkout.seen = sources
+        # The fetch may have dated the user's later edits after its results, even if a later job has built them.
+        if checkout.written != self.expected.written:
+            self.pool.last_on_worker.clear()
         checkout.make(in_copy=True)
 
     def check_change(self, path: str, before: Files, after: Files) -> None:

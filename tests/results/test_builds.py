@@ -113,9 +113,12 @@ class History:
         for job in self.random.sample(jobs, 2):
             job.fetch()
 
-    def sync_into_lease(self, *fetches: list[str]) -> None:
+    def sync_into_lease(self, first_fetch: list[str], second_fetch: list[str]) -> None:
+        # With a key, the lease has earlier jobs' products, and may fetch only what its first upload has deleted.
+        if self.pool.options:
+            first_fetch = first_fetch + second_fetch
         with hold(self.checkout, self.worker, *self.pool.options) as lease:
-            for fetch in fetches:
+            for fetch in (first_fetch, second_fetch):
                 self.checkout.write("b.c", "held" + "." * len(lease.flags))
                 self.checkout.edit(self.random)
                 Job(self.pool, self.checkout, on=lease, fetch=fetch).run()

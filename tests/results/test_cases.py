@@ -238,6 +238,15 @@ def test_an_old_product_does_not_replace_a_new_one(first: Checkout, job: NewJob,
     lint.run()
 
 
+def test_a_later_command_does_not_fetch_an_earlier_jobs_product(pool: Pool, first: Checkout, job: NewJob) -> None:
+    pool.options = [f"--job-label=job-key={first.top.parent.name}"]
+    job().run()
+    with hold(first, 1, *pool.options) as lease:
+        job("lint", on=lease).run()
+        refused = first.run(*job("lint", on=lease, fetch=["app"]).command())
+    assert (refused.returncode, first.read("app")) == (125, None), refused.stderr
+
+
 def test_a_renamed_source_is_renamed_locally(first: Checkout, job: NewJob) -> None:
     job(fetch=["lib"]).move("lib/c.c", "lib/e.c").run()
     assert first.library() == ["lib/d.c", "lib/e.c"]
