@@ -209,7 +209,8 @@ class Job:
         """Return whether `previous` has built the same sources, and nobody has written any of them since."""
         if previous.preparation or self.preparation or not previous.built_with:
             return False
-        if "table" in previous.sent and regenerates_table(previous.sent):
+        # A worker does not keep a job's version of a file that git sees, nor the products that may rely on it.
+        if self.checkout.table_kind != "ignored" and regenerates_table(previous.sent):
             return False
         is_same_place = previous.checkout is self.checkout and previous.lease is self.lease
         has_same_contents = all(contents(previous.sent, path) == contents(self.sent, path) for path in self.sent)
@@ -222,10 +223,10 @@ class Job:
         )
 
     def check_nothing_was_rebuilt(self, previous: "Job") -> None:
-        # A job starts without the products that it requests, and without a `table` that git would list as untracked.
+        # A job starts without the products that it requests.
         products = {name: name.removesuffix(".c") + ".o" for name in self.built_with if name != "app"}
         kept = [name for name, product in products.items() if not self.requests(product)]
-        keeps_table = "table" in self.sent or (self.checkout.table_kind == "ignored" and not self.requests("table"))
+        keeps_table = "table" in self.sent or not self.requests("table")
         if len(kept) == len(products) and keeps_table and not self.requests("app"):
             kept.append("app")
         assert all(self.built_with[name] == previous.built_with[name] for name in kept), (

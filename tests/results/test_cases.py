@@ -28,7 +28,7 @@ NewJob = Callable[..., Job]
 
 @pytest.fixture
 def first(directory: Path, environment: dict[str, str]) -> Checkout:
-    return create_checkout(directory, environment, "untracked")
+    return create_checkout(directory, environment, "ignored")
 
 
 @pytest.fixture
@@ -59,11 +59,11 @@ def test_touch_rebuilds_once(first: Checkout, job: NewJob) -> None:
     job().run()
 
 
-def test_a_generated_file_keeps_its_place_in_the_order(first: Checkout, job: NewJob) -> None:
-    first.write("table", "by hand")
-    job().run()
-    first.write("table.in", "main")
-    job().run()
+def test_a_generated_file_keeps_its_place_in_the_order(directory: Path, environment: dict[str, str]) -> None:
+    pool, checkout = Pool(), create_checkout(directory, environment, "committed")
+    for name in ("table", "table.in"):
+        checkout.write(name, f"{name} by hand")
+        Job(pool, checkout).run()
 
 
 def test_make_clean_on_another_worker_counts(job: NewJob) -> None:
