@@ -35,7 +35,7 @@ table: table.in
 test: app
 \t@cat app; ! grep -q bug app
 dist: app
-\t@mkdir -p dist; cp app dist/app-$(FLAGS)
+\t@mkdir -p dist; { cat app; echo dist $(FLAGS); } > dist/app-$(FLAGS)
 clean:
 \t@rm -f app $(OUT)*.o $(OUT)lib/*.o
 lint:
