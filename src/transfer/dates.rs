@@ -83,7 +83,7 @@ fn touch(path: &Path) -> io::Result<SystemTime> {
 }
 
 /// Sets a file's modification time, without following a symlink. `None` stands for the present.
-fn set_time(path: &Path, time: Option<SystemTime>) -> io::Result<()> {
+pub(crate) fn set_time(path: &Path, time: Option<SystemTime>) -> io::Result<()> {
     let exact = time.and_then(|time| Timespec::try_from(time.duration_since(UNIX_EPOCH).ok()?).ok());
     let times = Timestamps {
         last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },

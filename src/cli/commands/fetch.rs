@@ -20,7 +20,7 @@ use crate::commands::copy::errors::CopyErrors;
 use crate::commands::copy::{
     MAX_CHUNKS_IN_FLIGHT, PARTIAL_COPY_CLEANUP_TIMEOUT, copy_failure, join_copy_thread, spawn_copy_thread,
 };
-use crate::commands::remote::exit_status::shell_status;
+use crate::commands::remote::exit_status::{shell_status, was_cut_short};
 use crate::commands::remote::reader::{JobReader, left_queue_error};
 use crate::error::Failure;
 use crate::output;
@@ -52,7 +52,7 @@ async fn download_results(
 ) -> Result<(), Failure> {
     let name = args.job.as_deref();
     let mut reader = JobReader::find(context.client()?, name, true).await?.ok_or_else(|| left_queue_error(name))?;
-    let results = wait_for_results(&mut reader).await?;
+    let (results, is_cut_short) = wait_for_results(&mut reader).await?;
     if let Some(exit) = results.exit.as_ref().filter(|exit| !exit.failure.is_empty()) {
         let why = remuda_daemon::escape::line(exit.failure.trim_start_matches("NOT_EXECUTABLE: "));
         return Err(Failure::other(format!("the host could not collect the results of {}: {why}", reader.key.job)));
@@ -65,7 +65,7 @@ async fn download_results(
 
     let directory = match &args.to {
         Some(to) => ResultDirectory::at(create_directory(to)?, &reader.key),
-        None => default_directory(&reader).await,
+        None => default_directory(&reader).await.distrusting_if(is_cut_short),
     };
     let target = directory.prepare_fetch(&reader.key, paths);
     let fetched = download(&mut reader, &results, target, cleanup_guard).await?;
@@ -152,13 +152,16 @@ async fn download(
     Ok(fetched.written)
 }
 
-/// Waits for a job to finish, and returns the command that collected its `--fetch` files on the worker.
-async fn wait_for_results(reader: &mut JobReader) -> Result<JobCommand, Failure> {
+/// Waits for a job to finish, and returns the command that collected its `--fetch` files on the worker. Also returns
+/// `true` if one of the job's commands did not end by itself.
+async fn wait_for_results(reader: &mut JobReader) -> Result<(JobCommand, bool), Failure> {
     let mut line = StatusLine::default();
     loop {
         let listed = reader.commands().await?;
+        let mut own = listed.commands.iter().filter(|command| command.results.is_empty());
+        let is_cut_short = own.any(|command| command.exit.as_ref().is_none_or(was_cut_short));
         match listed.commands.into_iter().find(|command| !command.results.is_empty() && !command.running) {
-            Some(results) => return Ok(results),
+            Some(results) => return Ok((results, is_cut_short)),
             None if listed.over => {
                 let job = &reader.key.job;
                 let why = "a host keeps only the files that `run --fetch` names and has not fetched itself";

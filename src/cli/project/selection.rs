@@ -25,6 +25,9 @@ const IGNORE_FILE: &str = ".remudaignore";
 /// worker in one message.
 const MAX_IGNORE_PATTERN_BYTES: usize = 1 << 20;
 
+/// A file name that only a pattern for all names matches.
+const UNUSED_NAME: &str = "0remuda0";
+
 /// The files of a project, with the rules that exclude the others.
 pub(super) struct Selection<'a> {
     top: &'a Path,
@@ -70,7 +73,12 @@ impl<'a> Selection<'a> {
         if project.has_git {
             self.files = git::list_files(self.top, Vec::new())?;
         } else {
+            // A directory that ignores all of its own contents, as some build directories do, was named to send them.
+            let ignores_all = git.ignores(Path::new(".gitignore"), false) && git.ignores(Path::new(UNUSED_NAME), true);
             self.walk(PathBuf::new(), Some(&mut git))?;
+            if ignores_all && self.files.paths.is_empty() {
+                self.walk(PathBuf::new(), None)?;
+            }
         }
 
         // The ignore files apply even if git ignores them.
@@ -87,8 +95,10 @@ impl<'a> Selection<'a> {
                 let Some(found) = self.top.join(&path).symlink_metadata().ok().filter(|_| is_below(bytes)) else {
                     continue;
                 };
-                let is_ignored_directory = is_in_git_directory(bytes) || git.ignores(&path, true);
-                let is_named = if found.is_dir() { is_ignored_directory } else { !name.ends_with('/') };
+                let is_named = match found.is_dir() {
+                    true => is_in_git_directory(bytes) || self.is_ignored_directory(&path, &mut git)?,
+                    false => !name.ends_with('/'),
+                };
                 if is_named {
                     path.ancestors().skip(1).try_for_each(|directory| self.read_rules(directory))?;
                     self.walk(path, None)?;
@@ -96,6 +106,29 @@ impl<'a> Selection<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns `true` if git ignores a directory, or all of its contents as with `data/*`. Fails if it also has visible
+    /// files that are not ignored, because a line that names it could then mean only those.
+    fn is_ignored_directory(&self, path: &Path, git: &mut GitRules) -> Result<bool, Failure> {
+        if git.ignores(path, true) {
+            return Ok(true);
+        } else if !git.ignores(&path.join(UNUSED_NAME), false) || git.ignores(&path.with_file_name(UNUSED_NAME), false)
+        {
+            return Ok(false);
+        }
+
+        let mut inside = self.files.paths.iter().map(|file| as_path(file)).filter(|file| file.starts_with(path));
+        if inside
+            .any(|file| !file.file_name().unwrap_or_default().as_bytes().starts_with(b".") && !git.ignores(file, false))
+        {
+            let path = shown(path);
+            return Err(Failure::usage(format!(
+                "{IGNORE_FILE} names {path}, in which git ignores all but some files: name the ignored files to send, or \
+                 end the line with `/*` to send only the others"
+            )));
+        }
+        Ok(true)
     }
 
     /// Adds a file, or the files and empty directories below a directory, without any `.git` below it. With `git`, this

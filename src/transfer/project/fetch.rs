@@ -8,9 +8,11 @@
 //! * A received symlink never points outside the project.
 //! * A file is either replaced completely or left unchanged. `merge.rs` decides which.
 
+use std::collections::HashMap;
 use std::fs;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
+use std::time::SystemTime;
 
 use remuda_daemon::io_errors::ignore_not_found;
 use remuda_wire::agent::v1::ProjectFile;
@@ -23,7 +25,7 @@ use super::merge::{Destination, Fetched, Merger};
 use super::protocol_error;
 use super::stream::SyncStreamReader;
 use crate::stage::StagingDirectory;
-use crate::{Report, as_path, error_message, is_below, pattern, shown, with_path};
+use crate::{Report, as_path, dates, error_message, is_below, pattern, shown, with_path};
 
 /// Receives a job's results from the worker and writes them into the local directory. A file that cannot be written is
 /// reported and skipped.
@@ -33,7 +35,9 @@ use crate::{Report, as_path, error_message, is_below, pattern, shown, with_path}
 /// Fails if the stream is truncated or contains a file that was not requested, or if the disk is full.
 pub fn fetch(destination: &Destination, from: impl Read, report: &mut Report) -> io::Result<Fetched> {
     let mut merger = Merger::new(destination);
-    let received = receive_results(destination, &mut merger, from, report);
+    let mut staging = Staging::default();
+    let received = receive_results(destination, (&mut merger, &mut staging), from, report);
+    staging.finish(destination);
     // The files that arrived before an error stay, so they are dated and reported too.
     let fetched = merger.finish(report);
     received.map(|()| fetched)
@@ -41,12 +45,11 @@ pub fn fetch(destination: &Destination, from: impl Read, report: &mut Report) ->
 
 fn receive_results(
     destination: &Destination,
-    merger: &mut Merger<'_>,
+    (merger, staging): (&mut Merger<'_>, &mut Staging),
     from: impl Read,
     report: &mut Report,
 ) -> io::Result<()> {
     let mut from = SyncStreamReader::new(from)?;
-    let mut stage = None;
 
     loop {
         let (file, is_deleted) = match from.next()? {
@@ -67,7 +70,7 @@ fn receive_results(
 
         let stored = match (check_result(destination, &file), is_deleted) {
             (checked, true) => checked.and_then(|()| merger.delete(&file)),
-            (checked, false) => match checked.and_then(|()| staging_path(&mut stage, &mut merger.tree, &file.path)) {
+            (checked, false) => match checked.and_then(|()| staging.path_for(&mut merger.tree, &file.path)) {
                 Ok(new) => receive_result(&file, &new, &mut from, report)?
                     .map_or(Ok(()), |hash| merger.merge(&file, hash, &new)),
                 Err(error) => from.read_content(|_| Ok(())).and(Err(error)),
@@ -91,16 +94,43 @@ fn check_result(destination: &Destination, file: &ProjectFile) -> io::Result<()>
     Ok(())
 }
 
-/// Returns an unused temporary path in the nearest existing parent of a file that is being fetched. Missing parents are
-/// not created yet, because the user may have deleted them. `stage` keeps the staging directory for the next file.
-fn staging_path(stage: &mut Option<StagingDirectory>, tree: &mut ProjectTree, path: &[u8]) -> io::Result<PathBuf> {
-    let mut parents = std::iter::successors(parent_of(path), |directory| parent_of(directory));
-    let existing = parents.find(|parent| matches!(tree.metadata(parent), Ok(Some(found)) if found.is_dir()));
-    let parent = tree.path(existing.unwrap_or_default());
+/// The place in which each file is received before it is merged.
+#[derive(Default)]
+struct Staging {
+    current: Option<StagingDirectory>,
+    /// The existing directories that have received files, each with its earlier modification time.
+    parents: HashMap<Vec<u8>, SystemTime>,
+}
 
-    let reusable = stage.take().filter(|stage| stage.0.parent() == Some(&parent));
-    let new = stage.insert(reusable.map_or_else(|| StagingDirectory::create(&parent, false), Ok)?).0.join("new");
-    ignore_not_found(fs::remove_file(&new)).map(|()| new)
+impl Staging {
+    /// Returns an unused temporary path in the nearest existing parent of a file that is being fetched. Missing parents
+    /// are not created yet, because the user may have deleted them.
+    fn path_for(&mut self, tree: &mut ProjectTree, path: &[u8]) -> io::Result<PathBuf> {
+        let mut parents = std::iter::successors(parent_of(path), |directory| parent_of(directory));
+        let existing =
+            parents.find_map(|parent| Some((parent, tree.metadata(parent).ok()?.filter(fs::Metadata::is_dir)?)));
+        if let Some((parent, found)) = &existing {
+            self.parents.entry(parent.to_vec()).or_insert(found.modified()?);
+        }
+        let parent = tree.path(existing.map(|(parent, _)| parent).unwrap_or_default());
+
+        let reusable = self.current.take().filter(|stage| stage.0.parent() == Some(&parent));
+        let stage = reusable.map_or_else(|| StagingDirectory::create(&parent, false), Ok)?;
+        let new = self.current.insert(stage).0.join("new");
+        ignore_not_found(fs::remove_file(&new)).map(|()| new)
+    }
+
+    /// Removes the staging directory. A directory that was fetched only in part gets its earlier time back, because it
+    /// may be a target of `make`.
+    fn finish(self, destination: &Destination) {
+        drop(self.current);
+        for (parent, time) in self.parents {
+            if !destination.paths.iter().any(|asked| pattern::matches_path_or_parent(asked, as_path(&parent))) {
+                // Only its owner may set a directory's time.
+                let _ = dates::set_time(&destination.top.join(as_path(&parent)), Some(time));
+            }
+        }
+    }
 }
 
 /// Reads one of a job's result files from the stream, writes it to the temporary path `new`, and returns its hash.

@@ -6,12 +6,12 @@
 //! * A file has its sender's time in the index only once it has been dated, so an interrupted sync hides no change.
 //! * A job cannot suppress the next lease's sweep, because the agent says whether the directory is an earlier job's.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use remuda_wire::agent::v1::project_part::Part;
 use remuda_wire::agent::v1::{ProjectDone, ProjectFile, ProjectOrigin, ProjectOutcome, ProjectSummary};
@@ -25,6 +25,8 @@ use crate::dates::{self, Dates};
 use crate::stage::{self, StagingDirectory};
 use crate::{Report, as_path, is_below, with_path};
 
+/// A time after the Unix epoch that is older than any source: 1 January 2000. Zip archives cannot store times before 1980.
+const OUTDATED_TIME: Duration = Duration::from_secs(946_684_800);
 /// The mode with which the worker lists a file that it no longer has: a regular file without permissions.
 const MISSING_FILE_MODE: u32 = 0o100_000;
 
@@ -101,7 +103,7 @@ pub(crate) fn receive(
                 incoming.write(&file, kind, &mut from).inspect_err(|_| drop(incoming.remove(&file.path)))?;
             }
             Part::Done(done) if done.repositories.iter().all(|path| path.is_empty() || is_below(path)) => {
-                return incoming.date_received_files().map(|()| done);
+                return Ok(done);
             }
             _ => return Err(protocol_error("received an unexpected message")),
         }
@@ -110,15 +112,17 @@ pub(crate) fn receive(
     let outcome = receive_changes().and_then(|done| {
         let mut outcome = ProjectOutcome::default();
         if is_first_sync {
-            let needs_rebuild;
-            (outcome, needs_rebuild) =
-                sweep::remove_stray_files(&location.folder, &incoming.files, &done, origin.is_some())?;
-            if needs_rebuild {
-                incoming.date_all_files()?;
+            let swept = sweep::remove_stray_files(&location.folder, &incoming.files, &done, origin.is_some())?;
+            incoming.outdate_directories_of(&swept.results)?;
+            if swept.needs_rebuild {
+                incoming.touch_all_files()?;
             }
+            outcome = swept.outcome;
         } else {
             incoming.remove_former_directories(&removed, report);
         }
+        // The files are dated last, because a removal gives its directory the present time.
+        incoming.date_received_files()?;
         repository::refresh_indexes(&mut incoming.tree, &mut incoming.files, &done.repositories, report);
         Ok(outcome)
     });
@@ -251,15 +255,28 @@ impl IncomingProject {
         Ok(())
     }
 
-    /// Gives all project files the present time, in the sender's order.
-    fn date_all_files(&mut self) -> io::Result<()> {
-        let rank_of = dates::ranks(self.files.values().map(|known| known.sender_time).collect());
-        for (path, FileHashEntry { sender_time, .. }) in self.files.clone() {
-            if sender_time.is_some() {
-                self.touch(ProjectFile { path, rank: rank_of(&sender_time), sender_time, ..ProjectFile::default() })?;
+    /// Makes all project files count as received, in the sender's order.
+    fn touch_all_files(&mut self) -> io::Result<()> {
+        let mut times: BTreeMap<_, _> =
+            self.files.iter().map(|(path, known)| (path.clone(), known.sender_time)).collect();
+        times.extend(self.received.drain(..).map(|file| (file.path, file.sender_time)));
+        let rank_of = dates::ranks(times.values().copied().collect());
+        for (path, sender_time) in times.into_iter().filter(|(_, time)| time.is_some()) {
+            self.touch(ProjectFile { path, rank: rank_of(&sender_time), sender_time, ..ProjectFile::default() })?;
+        }
+        Ok(())
+    }
+
+    /// Makes the directories that have lost these results older than all sources, in case they are targets of `make`.
+    /// One that has received a file is already older than that.
+    fn outdate_directories_of(&mut self, results: &[Vec<u8>]) -> io::Result<()> {
+        let changed: HashSet<_> = self.received.iter().filter_map(|file| parent_of(&file.path)).collect();
+        for directory in files::directories_of(results.iter()) {
+            if !directory.is_empty() && !changed.contains(directory) && self.tree.metadata(directory)?.is_some() {
+                dates::set_time(&self.tree.path(directory), Some(SystemTime::UNIX_EPOCH + OUTDATED_TIME))?;
             }
         }
-        self.date_received_files()
+        Ok(())
     }
 
     /// Calls `make` to create a file, symlink or directory at `path`, replacing whatever is at that path or blocks one

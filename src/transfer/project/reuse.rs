@@ -46,14 +46,15 @@ impl PreviousJob {
     }
 
     /// Records the lease of a completed sync as the previous job. Only a lease's first sync deletes products, so a later
-    /// one that `has_removed` a path leaves a directory that cannot be reused.
-    pub(super) fn replace(self, summary: &ProjectSummary, has_removed: bool) {
-        for (file, epoch) in self.0 {
-            if summary.is_first_sync || (epoch == Some(summary.lease) && !has_removed) {
+    /// one that `has_removed` a path leaves a directory that cannot be reused. Returns the records' paths.
+    pub(super) fn replace(self, summary: &ProjectSummary, has_removed: bool) -> Vec<PathBuf> {
+        for (file, epoch) in &self.0 {
+            if summary.is_first_sync || (*epoch == Some(summary.lease) && !has_removed) {
                 // Without the record, the next job starts empty.
-                let _ = files::replace(&file, summary.lease.to_string().as_bytes());
+                let _ = files::replace(file, summary.lease.to_string().as_bytes());
             }
         }
+        self.0.into_iter().map(|(file, _)| file).collect()
     }
 }
 

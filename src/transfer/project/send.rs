@@ -45,6 +45,15 @@ pub struct Sent {
     pub is_first: bool,
     /// The reason that the files of an earlier job were deleted, if they were.
     pub emptied: Option<String>,
+    /// The files that name this job as the checkout's previous one.
+    pub(super) records: Vec<PathBuf>,
+}
+
+impl Sent {
+    /// Makes the checkout's next job start in an empty directory.
+    pub fn prevent_reuse(&self) {
+        self.records.iter().for_each(|record| drop(std::fs::remove_file(record)));
+    }
 }
 
 /// The worker's entries for the paths at which it differs from the client. `None` means that it lacks the path.
@@ -130,11 +139,11 @@ pub fn send(
     to.send_now(Part::Done(done))?;
     let Part::Outcome(mut outcome) = from.next()? else { return Err(protocol_error("expected the sync's outcome")) };
 
-    previous.replace(&summary, removal.is_some());
+    let records = previous.replace(&summary, removal.is_some());
     let unignored = Some(as_path(&outcome.unignored)).filter(|path| !path.as_os_str().is_empty()).map(shown);
     let emptied = emptied.or(unignored.map(|path| format!("the previous job left {path}, which is not ignored")));
     outcome.removed_directories.retain(|_| emptied.is_none());
-    Ok(Sent { outcome, emptied, ..sent })
+    Ok(Sent { outcome, emptied, records, ..sent })
 }
 
 /// Asks the worker which project files were changed or removed there since the last sync, and returns those that match

@@ -41,18 +41,27 @@ struct StrayFileSweep<'a> {
     /// Git's ignore patterns, or `None` if they keep nothing.
     git: Option<GitRules>,
     outcome: ProjectOutcome,
-    /// The modification time and path of the oldest file that has been removed.
-    oldest_removed: Option<(SystemTime, Vec<u8>)>,
+    /// The modification time and path of each file that has been removed.
+    removed: Vec<(SystemTime, Vec<u8>)>,
+}
+
+/// The effects of a sweep.
+pub(super) struct Swept {
+    pub(super) outcome: ProjectOutcome,
+    /// Whether everything has to be built again.
+    pub(super) needs_rebuild: bool,
+    /// The paths at which results were removed.
+    pub(super) results: Vec<Vec<u8>>,
 }
 
 /// Removes everything below `root` that is neither one of `files` nor kept by `request`. `is_reused` says whether the
-/// directory is an earlier job's. Returns what was removed and kept, and `true` if everything has to be built again.
+/// directory is an earlier job's.
 pub(super) fn remove_stray_files(
     root: &Path,
     files: &HashedFiles,
     request: &ProjectDone,
     is_reused: bool,
-) -> io::Result<(ProjectOutcome, bool)> {
+) -> io::Result<Swept> {
     let mut sweep = StrayFileSweep {
         top: &fs::canonicalize(root)?,
         files,
@@ -60,11 +69,11 @@ pub(super) fn remove_stray_files(
         rules: Rules::default(),
         git: None,
         outcome: ProjectOutcome::default(),
-        oldest_removed: None,
+        removed: Vec::new(),
     };
     // There are no rules yet, so nothing protects an earlier job's results.
     request.results.iter().try_for_each(|pattern| sweep.sweep_matches(as_path(pattern)))?;
-    let oldest_result = sweep.oldest_removed.take();
+    let (times, results): (Vec<_>, _) = sweep.removed.drain(..).unzip();
     sweep.outcome = ProjectOutcome::default();
 
     for file in &request.ignore_files {
@@ -74,7 +83,7 @@ pub(super) fn remove_stray_files(
     sweep.sweep_directory(b"", 0)?;
 
     let ProjectOutcome { removed_directories, mut kept, mut unignored } = std::mem::take(&mut sweep.outcome);
-    let stray = sweep.oldest_removed.take().filter(|_| is_reused);
+    let stray = sweep.removed.drain(..).min().filter(|_| is_reused);
     if let Some((_, path)) = stray.clone().filter(|_| !kept.is_empty()) {
         (sweep.rules, sweep.git) = (Rules::default(), None);
         sweep.sweep_directory(b"", 0)?;
@@ -82,9 +91,10 @@ pub(super) fn remove_stray_files(
     }
 
     let kept_places = kept.iter().map(|path| root.join(as_path(path))).collect();
-    let needs_rebuild = stray.is_some() || oldest_result.is_some_and(|(time, _)| has_stamp_since(kept_places, time));
+    let needs_rebuild =
+        stray.is_some() || times.into_iter().min().is_some_and(|time| has_stamp_since(kept_places, time));
     let (removed_directories, kept) = (shorten_path_list(removed_directories), shorten_path_list(kept));
-    Ok((ProjectOutcome { removed_directories, kept, unignored }, needs_rebuild))
+    Ok(Swept { outcome: ProjectOutcome { removed_directories, kept, unignored }, needs_rebuild, results })
 }
 
 /// Returns `true` if an empty file at or below these paths is no older than `time`. It may be the stamp of a step that
@@ -174,7 +184,7 @@ impl StrayFileSweep<'_> {
             fs::remove_dir(&place).is_err()
         } else {
             let time = place.symlink_metadata().and_then(|found| found.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
-            self.oldest_removed = self.oldest_removed.take().into_iter().chain([(time, path.clone())]).min();
+            self.removed.push((time, path.clone()));
             remove().map(|()| false)?
         };
 

@@ -208,7 +208,10 @@ fn keeps_ignored_files_and_the_mtime_of_unchanged_files() {
         kept: vec![".venv".into(), "a.o".into(), "target".into()],
         unignored: Vec::new(),
     };
-    assert_eq!(pair.sync(), Sent { files: 3, changed: 1, bytes: 1, outcome, is_first: true, ..Sent::default() });
+    assert_eq!(
+        Sent { records: Vec::new(), ..pair.sync() },
+        Sent { files: 3, changed: 1, bytes: 1, outcome, is_first: true, ..Sent::default() }
+    );
     assert_eq!(left.map(|path| pair.path("there").join(path).exists()), [true; 4]);
     assert!(!pair.path("there/new").exists());
     assert!(times()[0] == before[0] && times()[1] > before[1]);

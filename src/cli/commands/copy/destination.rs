@@ -57,6 +57,11 @@ impl ResultDirectory {
         Self { uploaded: recorded.or(self.uploaded.and(Some(UNIX_EPOCH))), ..self }
     }
 
+    /// Makes all project files count as edited if `is_cut_short`, so that a local build trusts none of the results.
+    pub(crate) fn distrusting_if(self, is_cut_short: bool) -> Self {
+        Self { uploaded: self.uploaded.map(|time| if is_cut_short { UNIX_EPOCH } else { time }), ..self }
+    }
+
     /// Returns the directory from which a job was started. If that is unknown or gone, chooses one, and prints a note
     /// unless it belongs to the job's project. `job` is only awaited in that case.
     pub(crate) async fn of_job(key: &LeaseKey, job: impl Future<Output = Option<Job>>) -> Self {

@@ -27,7 +27,8 @@ use super::upload::{Exchange, Upload, exchange_project};
 use super::{CopyContext, MAX_CHUNKS_IN_FLIGHT, copy_failure, join_copy_thread, read_remote_output, spawn_copy_thread};
 use crate::args::GitArgs;
 use crate::commands::exec::remove_remote_output;
-use crate::commands::remote::exit_status::shell_status;
+use crate::commands::remote::exit_status::{shell_status, was_cut_short};
+use crate::commands::remote::terminal::has_typed_ctrl_c;
 use crate::error::Failure;
 use crate::output::formatting::{self, format_size};
 use crate::output::streams::print_note;
@@ -222,6 +223,12 @@ impl JobFiles {
         exit: &ExitStatus,
         signals: &mut TerminationSignals,
     ) -> Result<(), Failure> {
+        // The agent cannot tell a typed Ctrl-C that the command has handled from any other failure.
+        let is_cut_short = was_cut_short(exit) || (has_typed_ctrl_c() && shell_status(exit) != 0);
+        if let Some((_, sent)) = self.uploaded.as_ref().filter(|_| is_cut_short && has_typed_ctrl_c()) {
+            sent.prevent_reuse();
+        }
+
         self.print_dropped_changes(client, lease, signals).await?;
         if self.results.is_empty() {
             return Ok(());
@@ -235,6 +242,7 @@ impl JobFiles {
         let is_first = self.is_first();
         let directory = ResultDirectory::of_command(self.project(), self.began);
         let directory = if is_first { directory } else { directory.after_earlier_upload(lease.key()) };
+        let directory = directory.distrusting_if(is_cut_short);
         let destination =
             Destination { may_have_leftovers: !is_first, ..directory.prepare_fetch(lease.key(), self.results.clone()) };
         let mut copy = CopyContext { client, lease: &mut lease.clone(), signals, no_cache: false };

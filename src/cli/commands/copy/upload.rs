@@ -66,13 +66,14 @@ impl Upload {
     pub(super) fn conclude(&mut self, attempt: Exchange<Sent>, lease: &Lease) -> Result<Option<Sent>, Failure> {
         match (attempt, self.first_failure.take()) {
             (Exchange::Done(sent), None) => Ok(Some(sent)),
-            (Exchange::Done(sent), Some(failure)) => {
+            (Exchange::Done(mut sent), Some(failure)) => {
                 print_note(format_args!(
                     "remuda: the upload to {} was repeated without the cached project, because it failed ({})",
                     short_name(lease.worker().as_str()),
                     failure.message()
                 ));
-                Ok(Some(Sent { emptied: None, ..sent }))
+                sent.emptied = None;
+                Ok(Some(sent))
             }
             (Exchange::Failed(failure), None) => {
                 self.first_failure = Some(failure);

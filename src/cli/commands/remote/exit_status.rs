@@ -56,6 +56,15 @@ impl JobExit {
     }
 }
 
+/// Returns `true` if a command was stopped or killed, so that the files that it was writing may be incomplete. A shell
+/// reports a child's death by a signal as a status above 128.
+pub(crate) fn was_cut_short(exit: &ExitStatus) -> bool {
+    (129..=192).contains(&shell_status(exit))
+        || exit.stopped()
+        || exit.exceeded_timeout.is_some()
+        || exit.out_of_memory.is_some()
+}
+
 /// Converts a result into the exit code: the command's status, or 125 after printing the failure.
 pub(crate) fn into_exit_code(result: Result<u8, Failure>) -> ExitCode {
     match result {

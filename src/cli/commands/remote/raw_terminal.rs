@@ -135,7 +135,7 @@ pub(crate) async fn forward_keys(
     execution: Arc<Execution>,
     typed_ahead: Vec<u8>,
     leave: oneshot::Sender<()>,
-    typed_ctrl_c: Arc<AtomicBool>,
+    typed_ctrl_c: &AtomicBool,
 ) {
     let (send, mut chunks) = mpsc::channel(MAX_QUEUED_READS);
     // The thread lives until the process exits, because a blocking read cannot be cancelled.

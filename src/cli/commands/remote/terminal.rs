@@ -24,6 +24,12 @@ use crate::signals::{SIGHUP, SIGINT, TerminationSignals, interrupt_foreground_gr
 
 /// Set if a Ctrl-C that the user typed in raw mode has killed the command.
 static KILLED_BY_CTRL_C: AtomicBool = AtomicBool::new(false);
+static TYPED_CTRL_C: AtomicBool = AtomicBool::new(false);
+
+/// Returns `true` if the user has typed Ctrl-C in raw mode, where only the command gets it.
+pub(crate) fn has_typed_ctrl_c() -> bool {
+    TYPED_CTRL_C.load(Ordering::Relaxed)
+}
 
 /// Sends SIGINT to the calling script if Ctrl-C killed the command on the worker. In raw mode, the key went only to the
 /// worker, so the script would otherwise continue. Call this just before exiting.
@@ -129,9 +135,8 @@ pub(crate) async fn forward_terminal(
         RawTerminal::new().map_err(|error| Failure::other(format!("cannot use this terminal: {error}")))?;
 
     let (leave, left) = oneshot::channel();
-    let typed_ctrl_c = Arc::new(AtomicBool::new(false));
     let forward_input = async {
-        let typing = raw_terminal::forward_keys(Arc::clone(execution), typed_ahead, leave, Arc::clone(&typed_ctrl_c));
+        let typing = raw_terminal::forward_keys(Arc::clone(execution), typed_ahead, leave, &TYPED_CTRL_C);
         tokio::join!(typing, sync_terminal_size(Arc::clone(execution)));
         std::future::pending().await
     };
@@ -143,7 +148,7 @@ pub(crate) async fn forward_terminal(
     };
 
     Ok(match end {
-        JobEnd::Exited(exit) if exit.status.signal == SIGINT && typed_ctrl_c.load(Ordering::Relaxed) => {
+        JobEnd::Exited(exit) if exit.status.signal == SIGINT && has_typed_ctrl_c() => {
             KILLED_BY_CTRL_C.store(true, Ordering::Relaxed);
             JobEnd::Signalled(SIGINT, Some(exit.status))
         }

@@ -38,6 +38,20 @@ printf '%s\r\n' '!.env.test' '!/wheels/' '!src/.env' >> .remudaignore; sed -i 's
 #> ./.env.test ./src/.env ./src/a.c ./wheels/a.whl
 #> ./.env.test ./src/.env ./src/a.c ./wheels/a.whl
 
+## a named directory whose contents are ignored (databricks/cli#3547)
+mkdir data dist; touch data/{a,.gitkeep} dist/a.whl; printf 'data/*\n!.gitkeep\n!*.md\n' > .gitignore; echo '*' > dist/.gitignore
+printf '!/data/\n!/dist/\n' > .remudaignore; remuda run . -- find . -name 'a*' | sort | xargs; remuda run dist -- ls
+#> ./data/a ./dist/a.whl
+#> a.whl
+touch data/notes.md; remuda run . -- true 2>&1 | head -n 1
+#> error: .remudaignore names data, in which git ignores all but some files: {}
+rm -rf .git; remuda run dist -- ls
+#> a.whl
+
+## a named directory in a repository that ignores everything but its sources
+mkdir src; touch src/{a.c,.env}; printf '*\n!*/\n!*.c\n' > .gitignore; echo '!/src/' > .remudaignore; remuda run . -- ls -A src
+#> a.c
+
 ## a directory that holds clones
 echo .env > .gitignore; touch .env forced.o; echo '*.o' > .git/info/exclude; git add -f forced.o; touch a.o; cd ..; cp -r shop blog
 remuda run . -- find . -type f | sort | xargs
