@@ -223,15 +223,21 @@ async fn run_plan_blocking(
     })
 }
 
-/// Deletes the files of earlier jobs if disk space is low. The deletion may take half of the time that remains until
-/// `deadline` after subtracting the timeout of the health probes, which run later.
+/// Deletes the files of earlier jobs if their space is needed. The deletion may take half of the time that remains
+/// until `deadline` after subtracting the timeout of the health probes, which run later.
 async fn free_disk_space(RunContext { plan, target, deadline, cancel, .. }: RunContext<'_>) {
     let host = Arc::clone(target.roots.host());
     let check_timeout = duration_or(plan.check_timeout.as_ref().filter(|_| !plan.probes.is_empty()), Duration::ZERO);
     let control = StepControl::new(deadline.saturating_duration_since(Instant::now() + check_timeout) / 2, cancel);
     let min_free = background_deletion::MinFreeDisk::from_plan(plan);
-    let made = spawn_blocking_in_span(move || background_deletion::free_disk_space(&host, min_free, &control)).await;
-    if let Ok(Err(error)) = made {
+
+    // A run that only checks the worker must not hang on an extra directory's disk.
+    let has_emptied = plan.steps.iter().any(|step| step.kind() == Kind::Temp);
+    let configured = if has_emptied { extra_directories(plan, target) } else { Vec::new() };
+    let directories = directories::resolve_real_paths(&configured, &target.roots).unwrap_or(configured);
+
+    let free = move || background_deletion::free_disk_space(&host, &directories, min_free, &control);
+    if let Ok(Err(error)) = spawn_blocking_in_span(free).await {
         tracing::warn!(worker = target.roots.worker(), %error, "cannot delete the files of earlier jobs");
     }
 }

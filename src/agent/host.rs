@@ -36,6 +36,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
+use crate::directories::aside::FreeSpacePeaks;
 use crate::os::cgroup::Cgroup;
 use crate::os::mounts::Stacks;
 use crate::os::{cgroup, record, subreaper};
@@ -107,6 +108,7 @@ pub(crate) struct Host {
     networks: isolation::Networks,
     folder_claims: folder_claims::FolderClaims,
     cleaned_jobs: last_job::CleanedJobs,
+    pub(crate) free_space_peaks: FreeSpacePeaks,
 }
 
 /// The contents of `host.json`, which must stay the same across restarts.
@@ -182,6 +184,7 @@ impl Host {
             networks: isolation::Networks::default(),
             folder_claims: folder_claims::FolderClaims::default(),
             cleaned_jobs: last_job::CleanedJobs::default(),
+            free_space_peaks: FreeSpacePeaks::default(),
         };
         host.record_operator_mounts(&host.state.join("workers"))?;
         Ok(Arc::new(host))

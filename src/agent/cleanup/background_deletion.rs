@@ -8,8 +8,10 @@
 //!
 //! * Anything that cannot be deleted is left to the worker's next cleaning run, which reports it.
 
+use std::fs::File;
 use std::os::fd::AsFd;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,12 +29,17 @@ use crate::host::Host;
 use crate::host::archive::DiskSpaceLevel;
 use crate::os::open;
 use crate::processes::{StepControl, StepError, log_and_continue};
+use crate::sandbox::view::sibling_aside_directory;
 use crate::{images, rootfs};
 
 /// The number of times that a full disk is synced and checked again while deleted files may still occupy it.
 const MAX_FREE_SPACE_POLLS: u32 = 40;
 /// The delay between two checks of whether deleted files have freed their disk space.
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The number of a worker's directories that may await deletion before it proceeds at full speed, so that it keeps up
+/// with the jobs.
+const MAX_THROTTLED_BACKLOG: usize = 4;
 
 /// How often archived job output is checked for expiry while no job ends.
 const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -125,10 +132,23 @@ impl MinFreeDisk {
 }
 
 /// Frees disk space if it is low, by deleting the remaining files of ended jobs, then unused images, then caches, then
-/// archived job output.
+/// archived job output. Only the first kind can be on the disks of the pool's extra `directories`.
 ///
 /// This keeps a worker from failing its disk check because of data that can be deleted. Stops when `control` times out.
-pub(super) fn free_disk_space(host: &Arc<Host>, min_free: MinFreeDisk, control: &StepControl) -> Result<(), StepError> {
+pub(super) fn free_disk_space(
+    host: &Arc<Host>,
+    directories: &[PathBuf],
+    min_free: MinFreeDisk,
+    control: &StepControl,
+) -> Result<(), StepError> {
+    let siblings: Vec<_> = directories.iter().map(|directory| sibling_aside_directory(directory)).collect();
+    for place in siblings.iter().filter_map(|sibling| sibling.parent()).chain([host.state()]) {
+        match finish_deletions_if_space_is_needed(host, place, min_free, control) {
+            Err(StepError::TimedOut) => break,
+            finished => log_and_continue(finished, "delete the files of ended jobs", place)?,
+        }
+    }
+
     let Some(state) = open::open_directory(host.state(), host.capabilities().openat2)? else { return Ok(()) };
     // Require twice the minimum, because the next job needs space too.
     let is_short = || min_free.is_violated(2, &state);
@@ -153,8 +173,7 @@ pub(super) fn free_disk_space(host: &Arc<Host>, min_free: MinFreeDisk, control: 
         Ok(if archive_is_the_cause { DiskSpaceLevel::Critical } else { DiskSpaceLevel::Low })
     };
 
-    let deleted = delete_set_aside_directories(host, control, |walker| walker).and_then(|()| {
-        wait_for_freed_space(&state, min_free, control)?;
+    let deleted = wait_for_freed_space(&state, min_free, control).and_then(|()| {
         // An evicted layer frees space only once it is deleted. Until then, it can be kept in any worker's directory.
         while is_short_after_sync()?
             && let Some(worker) = host.other_workers("")?.first()
@@ -174,6 +193,38 @@ pub(super) fn free_disk_space(host: &Arc<Host>, min_free: MinFreeDisk, control: 
         Err(StepError::TimedOut) => Ok(is_short_after_sync().map(drop)?),
         deleted => deleted,
     }
+}
+
+/// Deletes all files that await deletion on the disk of the directory `place`, if the next job may need their space.
+fn finish_deletions_if_space_is_needed(
+    host: &Host,
+    place: &Path,
+    min_free: MinFreeDisk,
+    control: &StepControl,
+) -> Result<(), StepError> {
+    // The agent cannot have put files into a directory that it cannot open.
+    let Ok(disk) = File::open(place) else { return Ok(()) };
+    let has_dropped = host.free_space_peaks.has_space_dropped(disk.as_fd())?;
+    if !has_dropped && !is_disk_space_low(&disk) && !min_free.is_violated(2, &disk) {
+        return Ok(());
+    }
+
+    let device = disk.metadata()?.dev();
+    let is_state_disk = host.state().metadata()?.dev() == device;
+    let mut pending = aside::all_pending_deletion_directories(host)?;
+    pending.retain(|path| {
+        (is_state_disk && path.starts_with(host.state())) || path.metadata().is_ok_and(|it| it.dev() == device)
+    });
+    for path in &pending {
+        let deleted = delete_worker_set_aside_directories(host, path, control, |walker| walker);
+        log_and_continue(deleted, "delete the files of ended jobs", path)?;
+    }
+
+    // The caller waits for the state's disk.
+    if !pending.is_empty() && !is_state_disk {
+        wait_for_freed_space(&disk, min_free, control)?;
+    }
+    Ok(host.free_space_peaks.reset(disk.as_fd())?)
 }
 
 /// Waits up to a few seconds for the kernel to release the space of deleted files. Returns as soon as the directory's
@@ -219,8 +270,10 @@ fn delete_worker_set_aside_directories<'a>(
 ) -> Result<(), StepError> {
     let openat2 = host.capabilities().openat2;
     let Some(top) = open::open_directory(aside_path, openat2)? else { return Ok(()) };
-    for name in entry_names(top.as_fd())?.iter().filter(|name| aside::is_inaccessible(host, top.as_fd(), name)) {
-        let mut walker = throttle(TreeDeleter::new(control, openat2));
+    let names = entry_names(top.as_fd())?;
+    for name in names.iter().filter(|name| aside::is_inaccessible(host, top.as_fd(), name)) {
+        let walker = TreeDeleter::new(control, openat2);
+        let mut walker = if names.len() > MAX_THROTTLED_BACKLOG { walker } else { throttle(walker) };
         walker.remove_entry(top.as_fd(), name)?;
         let removed = walker.removed;
         let stays = rustix::fs::statat(&top, name, AtFlags::SYMLINK_NOFOLLOW).is_ok();

@@ -4,13 +4,13 @@
 //! nothing there. The contents of `aside`, including leftovers of interrupted runs, are then deleted by `walk`.
 //! Anything else in the worker's directory that the agent did not create is removed in the same way.
 //!
-//! The next job does not wait for large trees to be deleted. Directories that no job can access (see
-//! `directories::aside`) are deleted in the background by `later`. If jobs run as the agent's user, no directory is
+//! The next job does not wait for many or large files to be deleted. Directories that no job can access (see
+//! `directories::aside`) are left to `background_deletion`. If jobs run as the agent's user, no directory is
 //! inaccessible to them, so everything is deleted here.
 //!
 //! ```text
 //! workers/<w>/{leases/<epoch>, tmp/<epoch>, <anything else>} ──rename──> aside/<run>-<n> ──walk──> gone
-//!                                                         closed, for `later` <── too many ─┘
+//!                                              closed, for background deletion <── too much ─┘
 //! ```
 //!
 //! # Invariants
@@ -20,7 +20,7 @@
 
 use std::ffi::{CStr, CString, OsStr};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,17 +30,17 @@ use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
 use super::folder_aside;
-use super::walk::{TreeDeleter, is_disk_space_low};
+use super::walk::{Selection, TreeDeleter, is_disk_space_low};
 use crate::directories::attributes::DirectoryAttributes;
 use crate::directories::{aside, attributes};
 use crate::failpoint;
-use crate::host::{CACHE_LINK_PREFIX, WorkerPaths};
+use crate::host::{CACHE_LINK_PREFIX, Host, WorkerPaths};
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, open};
 use crate::processes::{StepControl, StepError, StepTally};
 use crate::residue::baseline;
 
-/// How long a cleaning run waits for files to be deleted. The files of most jobs can be deleted within this time.
+/// How long a cleaning run waits even for a few small files to be deleted, as on a slow disk.
 const BRIEF_DELETION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The entries that the agent itself creates in a worker's directory.
@@ -52,7 +52,7 @@ const AGENT_CREATED_ENTRIES: [&[u8]; 5] = [b"leases", b"tmp", b"aside", b"kept",
 pub(crate) enum DeletionWait {
     /// Wait until the step times out, because disk usage is about to be measured.
     ForAll,
-    /// Wait long enough to delete the files of a typical job.
+    /// Wait only if the job has left a few small files.
     Briefly,
     /// Do not wait. Used for fresh root file systems, which contain dozens of files and usually thousands more from
     /// installed packages.
@@ -142,13 +142,13 @@ fn empty_directory(
     let open_top =
         || open::open_directory(directory, openat2).map_err(|error| with_context(directory.display(), error));
     let Some(top) = open_top()? else { return Ok(()) };
-    let below = mounted.into_iter().map(|mount| mount.point).filter(|point| point != directory);
-    let kept: Vec<PathBuf> = below.filter(|point| baseline_mounts.contains_key(&mounts::shown(point))).collect();
+    let mut kept: Vec<_> = mounted.into_iter().map(|mount| mount.point).filter(|point| point != directory).collect();
     let may_defer = wait != DeletionWait::ForAll && kept.is_empty() && !is_disk_space_low(&top);
+    kept.retain(|point| baseline_mounts.contains_key(&mounts::shown(point)));
     folder_aside::delete_sibling(worker_paths, directory, may_defer, control, tally)?;
     if may_defer && worker_paths.host().capabilities().own_uid {
         let briefly = StepControl::new(BRIEF_DELETION_TIMEOUT.min(control.time_left()), control.token());
-        let mut walker = TreeDeleter::new(&briefly, openat2);
+        let mut walker = TreeDeleter::new(&briefly, openat2).brief();
         let is_large = matches!(walker.empty_directory(top), Err(StepError::TimedOut));
         add_deletions_to_tally(walker, tally);
         // Whatever cannot be moved is deleted below.
@@ -191,7 +191,10 @@ struct LeaseFileRemoval<'a> {
     control: &'a StepControl,
     wait: DeletionWait,
     openat2: bool,
-    moved: u32,
+    /// The number in the name that was last tried in `aside`.
+    last_number: u32,
+    /// The entries that this step has moved to `aside`.
+    moved: Vec<CString>,
 }
 
 impl<'a> LeaseFileRemoval<'a> {
@@ -205,7 +208,17 @@ impl<'a> LeaseFileRemoval<'a> {
         let missing = || io::Error::new(io::ErrorKind::NotFound, "the worker's directory does not exist");
         let worker = open::open_directory(&worker_paths.folder(), openat2)?.ok_or_else(missing)?;
         let aside = open_subdirectory(worker.as_fd(), "aside", control, openat2)?;
-        Ok(Self { roots: worker_paths, worker, aside, run: run_token, control, wait, openat2, moved: 0 })
+        Ok(Self {
+            roots: worker_paths,
+            worker,
+            aside,
+            run: run_token,
+            control,
+            wait,
+            openat2,
+            last_number: 0,
+            moved: Vec::new(),
+        })
     }
 
     /// Removes the symlinks through which successive jobs see their cached directories at the same path. The agent
@@ -253,10 +266,14 @@ impl<'a> LeaseFileRemoval<'a> {
     fn set_aside(&mut self, directory: BorrowedFd<'_>, name: &CStr, tally: &mut StepTally) -> Result<(), Errno> {
         let mut fixed_permissions = false;
         loop {
-            self.moved += 1;
-            let new_name = format!("{}-{}", self.run, self.moved);
+            self.last_number += 1;
+            let new_name = CString::new(format!("{}-{}", self.run, self.last_number)).map_err(|_| Errno::INVAL)?;
             match rustix::fs::renameat_with(directory, name, &self.aside, &new_name, RenameFlags::NOREPLACE) {
-                Ok(()) | Err(Errno::NOENT) => return Ok(()),
+                Ok(()) => {
+                    self.moved.push(new_name);
+                    return Ok(());
+                }
+                Err(Errno::NOENT) => return Ok(()),
                 // An interrupted run has used this name. Try the next number.
                 Err(Errno::EXIST) => {}
                 Err(Errno::PERM | Errno::ACCESS) if !fixed_permissions => {
@@ -275,8 +292,8 @@ impl<'a> LeaseFileRemoval<'a> {
     /// Deletes the files that were moved to the worker's `aside` directory, and counts the entries that should be gone
     /// but remain.
     ///
-    /// Directories that no job can access are left for background deletion if time runs out, and are not counted as
-    /// leftovers.
+    /// Directories that no job can access are left for background deletion if they are large or an earlier step has
+    /// left them, and are not counted as leftovers.
     fn delete_and_count_leftovers(
         &mut self,
         name: Option<&str>,
@@ -287,17 +304,28 @@ impl<'a> LeaseFileRemoval<'a> {
         let top = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
         let found = entry_names(top.as_fd())?;
         aside::make_inaccessible(host, &self.roots.aside(), top.as_fd(), &found)?;
-        let can_defer = found.iter().all(|name| aside::is_inaccessible(host, top.as_fd(), name));
+        let can_defer =
+            host.capabilities().own_uid && !found.iter().any(|name| needs_deletion_now(host, top.as_fd(), name));
+        let wait = if can_defer && !is_disk_space_low(&top) { self.wait } else { DeletionWait::ForAll };
+        let awaited = if wait == DeletionWait::ForAll { &found } else { &self.moved };
 
-        let time = match if can_defer && !is_disk_space_low(&top) { self.wait } else { DeletionWait::ForAll } {
+        let time = match wait {
             DeletionWait::ForAll => self.control.time_left(),
             DeletionWait::Briefly => BRIEF_DELETION_TIMEOUT.min(self.control.time_left()),
             DeletionWait::ForNone => Duration::ZERO,
         };
-
         let control = StepControl::new(time, self.control.token());
         let mut walker = TreeDeleter::new(&control, self.openat2);
-        let walked = walker.empty_directory(top);
+        let walked = if wait == DeletionWait::ForAll {
+            walker.empty_directory(top)
+        } else {
+            walker = walker.brief();
+            let top_number = top.as_raw_fd();
+            walker.remove_selected(top, &mut |directory, name| {
+                let is_awaited = directory.as_raw_fd() != top_number || awaited.iter().any(|it| **it == *name);
+                Ok(if is_awaited { Selection::Remove } else { Selection::Keep })
+            })
+        };
         add_deletions_to_tally(walker, tally);
         let is_deferred = can_defer && matches!(walked, Err(StepError::TimedOut));
         if !is_deferred {
@@ -306,11 +334,11 @@ impl<'a> LeaseFileRemoval<'a> {
 
         // Background tasks delete entries concurrently, and add unused templates. Neither makes an entry a leftover.
         let fresh = open_subdirectory(self.worker.as_fd(), "aside", self.control, self.openat2)?;
-        let (later, mut left): (Vec<_>, Vec<_>) = entry_names(fresh.as_fd())?.into_iter().partition(|name| {
-            aside::is_inaccessible(host, fresh.as_fd(), name) && (is_deferred || !found.contains(name))
+        let (left, later): (Vec<_>, Vec<_>) = entry_names(fresh.as_fd())?.into_iter().partition(|name| {
+            needs_deletion_now(host, fresh.as_fd(), name)
+                || (!is_deferred && awaited.contains(name) && exists(fresh.as_fd(), name))
         });
-        left.retain(|name| !matches!(rustix::fs::statat(&fresh, name, AtFlags::SYMLINK_NOFOLLOW), Err(Errno::NOENT)));
-        tally.evidence.count("deleted-later", later.len() as u64);
+        tally.evidence.count("deleted-later", later.iter().filter(|name| awaited.contains(name)).count() as u64);
 
         let mut left = left.len();
         left += entry_names(self.worker.as_fd())?.iter().filter(|name| is_unexpected(name)).count();
@@ -321,6 +349,16 @@ impl<'a> LeaseFileRemoval<'a> {
         tally.left += left as u64;
         Ok(())
     }
+}
+
+/// Returns `true` if an entry of a directory for files awaiting deletion cannot be left to the background task. That
+/// task may have just deleted it.
+pub(super) fn needs_deletion_now(host: &Host, aside: BorrowedFd<'_>, name: &CStr) -> bool {
+    !aside::is_inaccessible(host, aside, name) && exists(aside, name)
+}
+
+fn exists(directory: BorrowedFd<'_>, name: &CStr) -> bool {
+    !matches!(rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW), Err(Errno::NOENT))
 }
 
 /// Returns `true` if cleaning must remove this entry of a worker's `leases` or `tmp` directory. Entries are named by
@@ -362,8 +400,16 @@ fn open_subdirectory(
 
 /// Returns the names in a directory, read through a separate descriptor. Use this only for small directories.
 pub(super) fn entry_names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
+    first_entry_names(directory, usize::MAX)
+}
+
+/// Returns up to `limit` of the names in a directory.
+pub(super) fn first_entry_names(directory: BorrowedFd<'_>, limit: usize) -> io::Result<Vec<CString>> {
     let mut found = Vec::new();
     for entry in rustix::fs::Dir::read_from(directory)? {
+        if found.len() == limit {
+            break;
+        }
         let name = entry?.file_name().to_owned();
         if !matches!(name.to_bytes(), b"." | b"..") {
             found.push(name);

@@ -1,4 +1,4 @@
-//! Moves a large number of files out of a pool's extra directory, so that they can be deleted in the background.
+//! Moves many or large files out of a pool's extra directory, so that they can be deleted in the background.
 //!
 //! They go to the worker's `aside` directory if that is on the same mount, and otherwise to a private directory next to
 //! the extra one. Moving an entry takes as long as deleting a file, so a directory with very many entries is exchanged
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, IFlags, Mode, RenameFlags};
 use rustix::io::Errno;
 
-use super::files::entry_names;
+use super::files::{entry_names, first_entry_names, needs_deletion_now};
 use super::walk::TreeDeleter;
 use crate::directories::{aside, attributes};
 use crate::host::WorkerPaths;
@@ -42,11 +42,11 @@ pub(super) fn set_contents_aside(
     rustix::fs::mkdirat(&aside, &name, Mode::WUSR | Mode::XUSR).map_err(io::Error::from)?;
     let batch_path = aside_path.join(&name);
     let moved = open_existing(&batch_path, openat2).map_err(StepError::from).and_then(|batch| {
-        let names = entry_names(top.as_fd())?;
-        if names.len() > MAX_MOVED_ENTRIES && exchange(directory, &top, &batch_path, openat2).unwrap_or(false) {
+        let has_many = first_entry_names(top.as_fd(), MAX_MOVED_ENTRIES + 1)?.len() > MAX_MOVED_ENTRIES;
+        if has_many && exchange(directory, &top, &batch_path, openat2).unwrap_or(false) {
             return Ok(());
         }
-        names.iter().try_for_each(|name| {
+        entry_names(top.as_fd())?.iter().try_for_each(|name| {
             control.check()?;
             Ok(rustix::fs::renameat(&top, name, &batch, name).map_err(io::Error::from)?)
         })
@@ -67,7 +67,7 @@ pub(super) fn delete_sibling(
     let host = worker_paths.host();
     let Ok((parent, name, sibling)) = open_sibling(directory, host.capabilities().openat2) else { return Ok(()) };
     let entries = entry_names(sibling.as_fd())?;
-    if may_defer && !entries.is_empty() && entries.iter().all(|it| aside::is_inaccessible(host, sibling.as_fd(), it)) {
+    if may_defer && !entries.is_empty() && !entries.iter().any(|it| needs_deletion_now(host, sibling.as_fd(), it)) {
         return Ok(());
     }
 

@@ -50,6 +50,10 @@ mod limits {
     /// delay a sync noticeably.
     pub(super) const THROTTLE_WORK_PERIOD: Duration = Duration::from_millis(5);
     pub(super) const THROTTLE_SLEEP_PERIOD: Duration = Duration::from_millis(20);
+    /// How many entries, and how many bytes of files, a deletion may remove if a return waits for it although it could
+    /// be left to the background. Each limit stands for a few milliseconds.
+    pub(super) const BRIEF_DELETION_ENTRIES: usize = 200;
+    pub(super) const BRIEF_DELETION_BYTES: u64 = 8 << 20;
     /// Disk space counts as low when less than `1 / LOW_DISK_DIVISOR` of the blocks or inodes is free. Files awaiting
     /// deletion may then take up more space than is left for the next job.
     pub(super) const LOW_DISK_DIVISOR: u64 = 5;
@@ -96,6 +100,14 @@ pub(crate) struct TreeDeleter<'a> {
     kept: Vec<PathBuf>,
     /// The time of the last sleep, or `None` if the deletion is not throttled.
     working_since: Option<Instant>,
+    /// What may still be removed, or `None` if there is no limit.
+    budget: Option<DeletionBudget>,
+}
+
+/// The remaining work that a brief deletion may do.
+struct DeletionBudget {
+    entries: usize,
+    bytes: u64,
 }
 
 /// The result of trying to remove one directory entry.
@@ -118,6 +130,7 @@ impl<'a> TreeDeleter<'a> {
             buffer,
             kept: Vec::new(),
             working_since: None,
+            budget: None,
         }
     }
 
@@ -129,6 +142,25 @@ impl<'a> TreeDeleter<'a> {
     /// Makes the deleter sleep regularly to leave CPU time and disk bandwidth to jobs, unless disk space is low.
     pub(crate) fn throttled(self) -> Self {
         Self { working_since: Some(Instant::now()), ..self }
+    }
+
+    /// Makes the deleter fail with [`StepError::TimedOut`] as soon as it finds many entries or a large file.
+    pub(super) fn brief(self) -> Self {
+        let budget = DeletionBudget { entries: limits::BRIEF_DELETION_ENTRIES, bytes: limits::BRIEF_DELETION_BYTES };
+        Self { budget: Some(budget), ..self }
+    }
+
+    /// Subtracts an entry from the budget. Fails if that does not cover it and the `following` ones in its directory.
+    fn charge_budget(&mut self, directory: BorrowedFd<'_>, name: &CStr, following: usize) -> Result<(), StepError> {
+        let Some(budget) = &mut self.budget else { return Ok(()) };
+        let status = rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW);
+        let bytes = status.map_or(0, |status| u64::try_from(status.st_blocks).unwrap_or(0).saturating_mul(512));
+        if following >= budget.entries || bytes > budget.bytes {
+            return Err(StepError::TimedOut);
+        }
+        budget.entries -= 1;
+        budget.bytes -= bytes;
+        Ok(())
     }
 
     fn throttle(&mut self, directory: BorrowedFd<'_>) -> Result<(), StepError> {
@@ -183,6 +215,7 @@ impl<'a> TreeDeleter<'a> {
                         continue;
                     }
 
+                    self.charge_budget(directory.as_fd(), &name, frame.batch.len())?;
                     match self.remove(directory.as_fd(), &name, kind) {
                         EntryRemovalOutcome::Gone => {
                             frame.pass.removed += 1;
@@ -228,7 +261,8 @@ impl<'a> TreeDeleter<'a> {
 
             let directory = frame.directory.as_ref().expect("the innermost directory must be open").as_fd();
             if !frame.pass.ended {
-                while !frame.pass.ended && frame.batch.len() < limits::SORT_BATCH_ENTRIES {
+                let wanted = self.budget.as_ref().map_or(limits::SORT_BATCH_ENTRIES, |budget| budget.entries + 1);
+                while !frame.pass.ended && frame.batch.len() < wanted {
                     frame.pass.ended = !self.read_entry_batch(directory, &mut frame.batch)?;
                 }
                 // Directories list their entries in hash order. Sort by inode so that entries that are adjacent on disk

@@ -12,7 +12,7 @@ use crate::host::fixtures::{TEST_TIMEOUT, skip};
 use crate::supervisor::JobSpec;
 
 /// A number of files that is too large to delete during a return.
-const MANY_FILES: usize = 200_000;
+const MANY_FILES: usize = 3_000;
 
 /// Fills the working directory of lease 7 with many files.
 fn create_many_files(bench: &TestHost) {
@@ -45,6 +45,7 @@ async fn large_tree_becomes_inaccessible_immediately_and_is_deleted_later() {
     let receipt = clean(&bench, 8, &plan(&BASIC_STEPS)).await;
     assert!(receipt.steps.iter().all(|step| step.outcome() == Outcome::Done && step.observed), "{receipt:#?}");
     assert!(step(&receipt, "files").evidence.contains("deleted-later=1"), "{receipt:#?}");
+    assert!(step(&receipt, "files").removed + step(&receipt, "temp").removed <= 200, "{receipt:#?}");
     let left = set_aside(&bench);
     assert_eq!(left.len(), 1);
     let status = fs::metadata(&left[0]).unwrap();
@@ -54,7 +55,87 @@ async fn large_tree_becomes_inaccessible_immediately_and_is_deleted_later() {
     // The deferred files do not affect the next return.
     let receipt = clean(&bench, 10, &plan(&BASIC_STEPS)).await;
     assert!(receipt.steps.iter().all(|step| step.outcome() == Outcome::Done), "{receipt:#?}");
+    assert_eq!(set_aside(&bench), left);
+    assert!(!step(&receipt, "files").evidence.contains("deleted-later"), "{receipt:#?}");
     assert_clean(&bench, &receipt);
+}
+
+/// A file system of 200 MiB, which is unmounted when this value is dropped.
+struct SmallDisk(tempfile::TempDir);
+
+impl SmallDisk {
+    fn mount() -> Option<Self> {
+        let point = tempfile::tempdir().unwrap();
+        let options = c"size=200m,nr_inodes=100000,mode=755";
+        rustix::mount::mount("tmpfs", point.path(), "tmpfs", MountFlags::empty(), options).ok().map(|()| Self(point))
+    }
+
+    fn used_mebibytes(&self) -> u64 {
+        let disk = rustix::fs::statvfs(self.0.path()).unwrap();
+        ((disk.f_blocks - disk.f_bavail) * disk.f_frsize) >> 20
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = rustix::mount::unmount(self.0.path(), UnmountFlags::DETACH);
+    }
+}
+
+/// Creates a directory with one file of this size.
+fn create_large_file(directory: &Path, mebibytes: u64) {
+    fs::create_dir_all(directory).unwrap();
+    let file = fs::File::create(directory.join("large")).unwrap();
+    rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, mebibytes << 20).unwrap();
+}
+
+#[tokio::test]
+async fn large_file_is_deleted_later_unless_its_space_is_needed() {
+    let Some((state, other)) = SmallDisk::mount().zip(SmallDisk::mount()) else { return skip("no right to mount") };
+    let bench = TestHost::with_existing_state(state.0.path(), &["cgroup"], |_| {});
+    if !bench.roots.host().capabilities().own_uid {
+        return skip("jobs have the agent's user");
+    }
+    let extra = other.0.path().join("work");
+    let plan = CleaningPlan { folders: vec![extra.display().to_string()], ..plan(&BASIC_STEPS) };
+    assert_clean(&bench, &clean(&bench, 1, &plan).await);
+
+    // The second file brings the total above a tenth of the disk. The last one would fail the health check.
+    for (epoch, disk_free_permille, is_deferred) in
+        [(2, 0, true), (4, 0, false), (6, 0, true), (8, 0, false), (10, 950, false)]
+    {
+        create_large_file(&bench.roots.lease(epoch).work(), 12);
+        create_large_file(&extra, 12);
+        let receipt = clean(&bench, epoch + 1, &CleaningPlan { disk_free_permille, ..plan.clone() }).await;
+        assert!(receipt.steps.iter().all(|step| step.outcome() == Outcome::Done), "{receipt:#?}");
+        assert_eq!(fs::read_dir(&extra).unwrap().count(), 0);
+        let expected = if is_deferred { 12 } else { 0 };
+        assert_eq!([state.used_mebibytes(), other.used_mebibytes()], [expected; 2], "after lease {epoch}");
+    }
+}
+
+#[tokio::test]
+async fn many_files_in_an_extra_directory_are_moved_rather_than_deleted() {
+    let Some(disk) = SmallDisk::mount() else { return skip("no right to mount") };
+    let bench = TestHost::with_existing_state(disk.0.path(), &["cgroup"], |_| {});
+    if !bench.roots.host().capabilities().own_uid {
+        return skip("jobs have the agent's user");
+    }
+    let extra = disk.0.path().join("work");
+    let plan = CleaningPlan { folders: vec![extra.display().to_string()], ..plan(&BASIC_STEPS) };
+
+    for (run, directories) in [(1, 1), (2, 100), (3, MANY_FILES)] {
+        for number in 0..MANY_FILES {
+            let directory = extra.join((number % directories).to_string());
+            fs::create_dir_all(&directory).unwrap();
+            fs::write(directory.join(number.to_string()), "").unwrap();
+        }
+        let receipt = clean(&bench, run, &plan).await;
+        let temp = step(&receipt, "temp");
+        assert!(temp.removed <= 200 && temp.evidence.contains("deleted-later=1"), "{temp:#?}");
+        assert_eq!(fs::read_dir(&extra).unwrap().count(), 0);
+        assert_clean(&bench, &receipt);
+    }
 }
 
 #[tokio::test]
@@ -122,7 +203,7 @@ fn health_check_waits_for_deleted_files_to_be_freed() {
             std::thread::sleep(Duration::from_millis(200));
             drop(deleted_file);
         });
-        free_disk_space(bench.roots.host(), MinFreeDisk::from_plan(&plan), &control).unwrap();
+        free_disk_space(bench.roots.host(), &[], MinFreeDisk::from_plan(&plan), &control).unwrap();
         rustix::fs::statvfs(disk.path()).unwrap().f_bavail
     });
     drop(bench);

@@ -12,7 +12,7 @@ mkdir memory; mount -t tmpfs memory memory; cd memory; HOME=$PWD
 # leave_files JOB: runs a job that leaves many files, directly in its directory and in a subdirectory.
 leave_files() {
   lease "$1"
-  remuda enter w-1 --job "$1" -- sh -c 'mkdir deep; for part in . deep; do (cd $part && seq -f old-%g 40000 | xargs touch); done'
+  remuda enter w-1 --job "$1" -- sh -c 'mkdir deep; for part in . deep; do (cd $part && seq -f old-%g 3000 | xargs touch); done'
   remuda returns get w-1 --wait 60s | grep ^temp | grep -c deleted-later
 }
 
