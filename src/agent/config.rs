@@ -205,8 +205,8 @@ remuda_daemon::settings! {
         /// addition.
         max_parallel_cleans: u32 = PARALLEL_CLEANS_RANGE, Unset::Default("4");
         /// Maximum number of bytes kept of each output stream of a job. At the limit, the job waits for its reader to
-        /// catch up. If there is no reader for 10 seconds, the oldest output is dropped. The job waits for a client that
-        /// has lost its connection until the lease ends.
+        /// catch up. If there is no reader for 10 seconds, the oldest output is dropped. A detached job drops it at once.
+        /// The job waits for a client that has lost its connection until the lease ends.
         job_output_bytes: u64 = JOB_OUTPUT_BYTES_RANGE, Unset::Default("67108864");
         /// How long to keep the commands and output of ended jobs for `remuda logs`; 0 keeps nothing. Their total size,
         /// including the results of detached jobs, is limited to 16 times `job_output_bytes`. At most 10,000 jobs are

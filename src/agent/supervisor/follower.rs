@@ -217,6 +217,23 @@ mod tests {
     }
 
     #[test]
+    fn writer_that_expects_no_reader_waits_only_for_one_that_it_has_seen() {
+        let directory = tempfile::tempdir().unwrap();
+        let stream = directory.path().join("out");
+        let mut writer = SpoolWriter::open(&stream, 10, 30).unwrap();
+        writer.set_reader_timeout(Duration::MAX);
+        writer.skip_wait_for_first_reader();
+        writer.append(&[0; 50]);
+        assert_eq!(writer.available_capacity(), 10);
+
+        let mut follower = StreamFollower::new(stream, 0);
+        follower.next(1).unwrap().unwrap();
+        fill(&mut writer, &mut 0);
+        drop(follower);
+        assert_eq!(writer.available_capacity(), 0);
+    }
+
+    #[test]
     fn returning_reader_finds_its_unread_data() {
         let directory = tempfile::tempdir().unwrap();
         let stream = directory.path().join("out");

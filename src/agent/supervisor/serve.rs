@@ -33,7 +33,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::caller_connection::CallerConnection;
 use super::claim::{ClaimedJob, ReservedRecords, claim_job, log_line};
-use super::commands::RESULTS_EXECUTION_ID;
+use super::commands::{DETACHED_JOB_FILE, RESULTS_EXECUTION_ID};
 use super::deadlines::{EXIT_TIMED_OUT, LateOutputTimer, MIN_GRACE_PERIOD, TimeoutTimer};
 use super::input::JobInput;
 use super::out_of_memory::OomWatch;
@@ -177,6 +177,10 @@ impl Supervisor {
         };
         let is_copy = matches!(spec.helper, Some(HelperWork::Copy(_)));
         this.expect_reader(is_copy && spec.execution.as_deref() != Some(RESULTS_EXECUTION_ID));
+        if spec.execution.is_none() && lease.join(DETACHED_JOB_FILE).exists() {
+            this.out.spool.skip_wait_for_first_reader();
+            this.err.spool.skip_wait_for_first_reader();
+        }
 
         let mut prepare = || {
             if spec.containment.caller.is_some() {

@@ -49,6 +49,8 @@ pub(crate) struct SpoolWriter {
     has_room: bool,
     /// How long to wait for a reader to connect before dropping unread data.
     reader_timeout: Duration,
+    /// Whether a reader may connect, so that `reader_timeout` applies.
+    may_get_reader: bool,
     /// The time at which we first noticed that no reader was following.
     unread_since: Option<Instant>,
 }
@@ -67,6 +69,7 @@ impl SpoolWriter {
             limit,
             has_room: false,
             reader_timeout: Duration::ZERO,
+            may_get_reader: true,
             unread_since: None,
         })
     }
@@ -74,6 +77,11 @@ impl SpoolWriter {
     /// Makes the writer wait up to `reader_timeout` for a reader to connect before it drops data.
     pub(crate) fn set_reader_timeout(&mut self, reader_timeout: Duration) {
         self.reader_timeout = reader_timeout;
+    }
+
+    /// Makes the writer drop data without waiting for a first reader. It still waits for a reader to reconnect.
+    pub(crate) fn skip_wait_for_first_reader(&mut self) {
+        self.may_get_reader = false;
     }
 
     /// Returns the total number of bytes appended so far.
@@ -149,7 +157,7 @@ impl SpoolWriter {
         for (index, begin) in segments.iter().enumerate().take(usize::try_from(surplus).unwrap_or(usize::MAX)) {
             let path = segment_path(&self.stream, *begin);
             let Some(_locked) = lock_segment_if_unused(&path)? else {
-                self.unread_since = None;
+                self.note_reader();
                 return Ok(false);
             };
             if self.should_wait_for_reader(&segments[index + 1..]) {
@@ -166,12 +174,17 @@ impl SpoolWriter {
     fn should_wait_for_reader(&mut self, later_segments: &[u64]) -> bool {
         let followed = |begin: &u64| matches!(lock_segment_if_unused(&segment_path(&self.stream, *begin)), Ok(None));
         if let Some(slowest) = later_segments.iter().position(followed) {
-            self.unread_since = None;
+            self.note_reader();
             // Keep one segment behind the reader, because the bytes in flight are needed again if its connection
             // breaks. A reader in the newest segment cannot advance, so waiting for it would never end.
             return slowest == 0 && later_segments.len() > 1;
         }
-        self.unread_since.get_or_insert_with(Instant::now).elapsed() < self.reader_timeout
+        self.may_get_reader && self.unread_since.get_or_insert_with(Instant::now).elapsed() < self.reader_timeout
+    }
+
+    fn note_reader(&mut self) {
+        self.may_get_reader = true;
+        self.unread_since = None;
     }
 }
 
