@@ -118,6 +118,8 @@ pub struct WorkerHandle {
     /// The task that prepares the root file system that the lease's holder has requested. It is kept until its result
     /// has been reported.
     root_preparation: Arc<parking_lot::Mutex<Option<execution::RootPreparation>>>,
+    command_count: Arc<parking_lot::Mutex<execution::CommandCount>>,
+    entered_commands: Arc<parking_lot::Mutex<execution::EnteredCommands>>,
 }
 
 enum WorkerMessage {
@@ -146,7 +148,18 @@ impl Workers {
             let task =
                 WorkerTask::new(local, record, Arc::clone(&gate), inputs.downgrade(), publish, Arc::clone(&context));
             context.tasks.spawn(task.run(received));
-            (name.clone(), WorkerHandle { name, inputs, status, gate, root_preparation: Arc::default() })
+            (
+                name.clone(),
+                WorkerHandle {
+                    name,
+                    inputs,
+                    status,
+                    gate,
+                    root_preparation: Arc::default(),
+                    command_count: Arc::default(),
+                    entered_commands: Arc::default(),
+                },
+            )
         });
         let passed = watch::Sender::new(markers::has_passed(context.folder.path()));
         Arc::new(Workers { handles: handles.collect(), passed, idle: idle::IdleWorkers::default(), context })

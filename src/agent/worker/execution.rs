@@ -56,10 +56,12 @@ mod tests;
 mod visits;
 
 use authorize::AuthorizedExecution;
+pub(super) use entered::EnteredCommands;
 use input::InputWriteResult;
 use output::send_output;
 use refusal::{internal_error, job_lost_error, not_found_error, refusal_error};
 pub(super) use root::RootPreparation;
+pub(super) use start::CommandCount;
 use visits::Visits;
 
 /// Limits on executions.

@@ -65,6 +65,84 @@ struct Marker {
     boot_id: String,
 }
 
+/// The commands that have entered a lease. Those that have ended are only counted, so that each further command costs
+/// the same.
+#[derive(Default)]
+pub(in crate::worker) struct EnteredCommands {
+    epoch: u64,
+    /// The commands that must be inspected for each report, oldest first.
+    listed: Vec<(LeasePaths, Marker)>,
+    /// The number of the other commands, which had `--keep` and have an exit status.
+    ended: u32,
+    failed: u32,
+    /// The ID and the status of the last of those that failed.
+    last_failure: Option<(String, u32)>,
+    /// Whether any command entered before the host's last reboot.
+    has_rebooted: bool,
+}
+
+impl EnteredCommands {
+    /// Returns the commands of `lease`, reading them from disk if these belong to another one.
+    fn of(&mut self, lease: &LeasePaths) -> &mut Self {
+        if self.epoch != lease.epoch() {
+            *self = Self { epoch: lease.epoch(), listed: entered_commands(lease), ..Self::default() };
+        }
+        self
+    }
+
+    fn count(&self) -> u32 {
+        self.ended.saturating_add(u32::try_from(self.listed.len()).unwrap_or(u32::MAX))
+    }
+
+    /// Returns `true` if a command without `--keep` has started or may still start.
+    fn has_last_command(&self) -> bool {
+        self.listed.iter().any(|(command, marker)| !marker.keep && !is_abandoned(command))
+    }
+
+    /// Writes the marker of the lease's next command.
+    fn add(&mut self, command: &LeasePaths, marker: Marker) -> io::Result<()> {
+        remuda_daemon::files::make_private_folder(&command.records())?;
+        record::write_unsynced(&command.records().join(MARKER_FILE), &marker)?;
+        self.listed.push((command.clone(), marker));
+        Ok(())
+    }
+
+    fn describe(&mut self, worker: &str, boot_id: &str) -> ReportEnteredJobRequest {
+        let mut report = ReportEnteredJobRequest { worker: worker.to_owned(), epoch: self.epoch, ..Default::default() };
+        for (command, marker) in std::mem::take(&mut self.listed) {
+            self.has_rebooted |= marker.boot_id != boot_id;
+            match supervisor::execution_state(&command) {
+                Ok(ExecutionState::Ended(exit)) if !marker.keep => report.exit_code = Some(exit.shell_status()),
+                Ok(ExecutionState::Ended(exit)) => {
+                    self.count_exit(&command, exit.shell_status());
+                    continue;
+                }
+                Ok(ExecutionState::Lost { .. }) => report.lost = true,
+                Ok(ExecutionState::None) => report.ended += u32::from(is_abandoned(&command)),
+                // Reporting a job as lost would end it, although it may still be running.
+                Ok(ExecutionState::Running { .. }) | Err(_) => {}
+            }
+            self.listed.push((command, marker));
+        }
+
+        report.lost |= self.has_rebooted;
+        report.started = self.count();
+        report.ended += self.ended;
+        report.failed = self.failed;
+        report.failed_exit_code = self.last_failure.as_ref().map_or(0, |(_, status)| *status);
+        report
+    }
+
+    fn count_exit(&mut self, command: &LeasePaths, status: u32) {
+        self.ended += 1;
+        if status != 0 {
+            self.failed += 1;
+            let failure = command.execution_id().map(|id| (id.to_owned(), status));
+            self.last_failure = self.last_failure.take().max(failure);
+        }
+    }
+}
+
 impl Executions {
     /// Accepts `remuda enter` until the agent stops. `key_sha256` is the hash of the agent's key.
     pub(crate) fn serve_enter(&self, key_sha256: [u8; 32]) {
@@ -176,23 +254,21 @@ impl Executions {
     ) -> anyhow::Result<LeasePaths> {
         let _gate = handle.gate().await;
         let lease = self.host.roots(&proof.worker)?.lease(proof.epoch);
-        let earlier = entered_commands(&lease);
+        let earlier = handle.entered_commands.lock().of(&lease).count();
         ensure!(!assigned.interrupted, "the job was lost, for example in a reboot, so return its worker");
         ensure!(
-            !earlier.is_empty() || !supervisor::has_prepared_execution(&lease)?,
+            earlier > 0 || !supervisor::has_prepared_execution(&lease)?,
             "this job has already used `remuda exec` or `remuda cp`, which run as another user"
         );
-        let is_last = |(command, marker): &(LeasePaths, Marker)| !marker.keep && !is_abandoned(command);
         ensure!(
-            keep || !earlier.iter().any(is_last),
+            keep || !handle.entered_commands.lock().of(&lease).has_last_command(),
             "job {} is already running; use --keep to run a further command next to it",
             assigned.job_id
         );
 
-        let command = lease.execution(Some(&format!("enter-{:05}", earlier.len() + 1)));
+        let command = lease.execution(Some(&format!("enter-{:05}", earlier + 1)));
         self.admit_entered(handle, &command).await?;
-        remuda_daemon::files::make_private_folder(&command.records())?;
-        record::write_unsynced(&command.records().join(MARKER_FILE), &Marker { keep, boot_id: self.boot_id.clone() })?;
+        handle.entered_commands.lock().of(&lease).add(&command, Marker { keep, boot_id: self.boot_id.clone() })?;
         Ok(command)
     }
 
@@ -229,10 +305,12 @@ impl Executions {
 
     /// Tells the cluster the state of a lease's entered commands. Returns `false` if the lease has ended.
     async fn report(&self, lease: &LeasePaths) -> bool {
+        let Some(handle) = self.workers.handle(lease.roots().worker()) else { return false };
         let mut backoff = REFUSED;
         // A cluster that does not know the worker may be an empty one that a restore will replace.
         while lease.folder().exists() {
-            match self.workers.context().link.ask(&describe_job(lease, &self.boot_id)).await {
+            let report = handle.entered_commands.lock().of(lease).describe(&handle.name, &self.boot_id);
+            match self.workers.context().link.ask(&report).await {
                 Ok(_) => return true,
                 Err(error) if error.is(reasons::LEASE_ENDED.name) => break,
                 Err(_) => tokio::time::sleep(backoff.pause()).await,
@@ -298,30 +376,6 @@ fn entered_commands(lease: &LeasePaths) -> Vec<(LeasePaths, Marker)> {
     let mut entered: Vec<_> = all.filter_map(|command| marker(&command).map(|marker| (command, marker))).collect();
     entered.sort_by(|(one, _), (other, _)| one.execution_id().cmp(&other.execution_id()));
     entered
-}
-
-fn describe_job(lease: &LeasePaths, boot_id: &str) -> ReportEnteredJobRequest {
-    let worker = lease.roots().worker().to_owned();
-    let mut report = ReportEnteredJobRequest { worker, epoch: lease.epoch(), ..Default::default() };
-    for (command, marker) in entered_commands(lease) {
-        report.started += 1;
-        report.lost |= marker.boot_id != boot_id;
-        match supervisor::execution_state(&command) {
-            Ok(ExecutionState::Ended(exit)) if !marker.keep => report.exit_code = Some(exit.shell_status()),
-            Ok(ExecutionState::Ended(exit)) => {
-                report.ended += 1;
-                if exit.shell_status() != 0 {
-                    report.failed += 1;
-                    report.failed_exit_code = exit.shell_status();
-                }
-            }
-            Ok(ExecutionState::Lost { .. }) => report.lost = true,
-            Ok(ExecutionState::None) => report.ended += u32::from(is_abandoned(&command)),
-            // Reporting a job as lost would end it, although it may still be running.
-            Ok(ExecutionState::Running { .. }) | Err(_) => {}
-        }
-    }
-    report
 }
 
 fn has_ended(command: &LeasePaths) -> bool {

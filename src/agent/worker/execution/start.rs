@@ -27,6 +27,26 @@ use crate::worker::state::{JobFact, JobVerdict};
 use crate::worker::{WorkerHandle, start_job};
 use crate::{failpoint, supervisor, transfer};
 
+/// An upper bound for the number of a lease's commands, which saves listing them whenever another one starts.
+#[derive(Default)]
+pub(in crate::worker) struct CommandCount {
+    epoch: u64,
+    at_most: usize,
+}
+
+impl CommandCount {
+    /// Counts a further command of the lease `epoch`. Returns `false` if the lease has reached its limit. `list` returns
+    /// the number of its commands on disk, including the main one.
+    fn try_add(&mut self, epoch: u64, list: impl FnOnce() -> usize) -> bool {
+        // Some of the commands that were counted may not have started.
+        if self.epoch != epoch || self.at_most > limits::MAX_EXECUTIONS {
+            *self = Self { epoch, at_most: list() };
+        }
+        self.at_most += 1;
+        self.at_most - 1 <= limits::MAX_EXECUTIONS
+    }
+}
+
 impl Executions {
     /// Asks the worker's state machine whether a command may start. The caller must hold the lock from
     /// [`WorkerHandle::gate`], which keeps cleaning from starting.
@@ -56,7 +76,7 @@ impl Executions {
 
         match executions::request_digest(lease).map_err(|error| internal_error(&error))? {
             Some(known) if known != digest => return Ok(JobVerdict::Another),
-            None if executions::list_executions(lease).len() > limits::MAX_EXECUTIONS => {
+            None if !handle.command_count.lock().try_add(epoch, || executions::list_executions(lease).len()) => {
                 let message =
                     format!("{} commands were started under this lease, which is the limit", limits::MAX_EXECUTIONS);
                 return Err(refusal_error(reasons::TOO_MANY_EXECUTIONS, &message, &[]));
@@ -244,4 +264,21 @@ pub(super) fn request_digest(request: &ExecuteRequest) -> String {
     }
 
     hash.finalize().to_hex().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_are_listed_only_for_a_new_lease_and_at_the_limit() {
+        let mut count = CommandCount::default();
+        assert!(count.try_add(7, || 1));
+        assert!((1..limits::MAX_EXECUTIONS).all(|_| count.try_add(7, || panic!("the commands were listed again"))));
+
+        assert!(count.try_add(7, || limits::MAX_EXECUTIONS), "one command did not start");
+        assert!(!count.try_add(7, || limits::MAX_EXECUTIONS + 1));
+        assert!(count.try_add(9, || 1));
+        assert!(!CommandCount::default().try_add(7, || limits::MAX_EXECUTIONS + 1), "the agent has restarted");
+    }
 }
