@@ -39,6 +39,7 @@ use tokio_util::sync::CancellationToken;
 use crate::directories::links;
 use crate::host::job_access::HostWriteAccess;
 use crate::host::{WorkerPaths, job_access};
+use crate::os::mounts;
 use crate::processes::{
     MAX_EVIDENCE_BYTES, StepControl, StepError, Target, duration_or, duration_to_proto, spawn_blocking_in_span,
     truncate,
@@ -125,7 +126,8 @@ pub(crate) async fn run(
     // Most steps take less than a millisecond, about as long as a handoff to another thread and back. So the whole run
     // uses one blocking thread.
     let running = spawn_blocking_in_span(move || {
-        runtime.block_on(run_plan_blocking(&plan, templates.as_deref(), &target, &cancel))
+        let run = || runtime.block_on(run_plan_blocking(&plan, templates.as_deref(), &target, &cancel));
+        mounts::reusing_table(target.roots.folder(), run)
     });
     running.await.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
@@ -191,6 +193,9 @@ async fn run_plan_blocking(
     };
     if cancel.is_cancelled() {
         return Err(CleaningError::Cancelled);
+    }
+    if !probes.is_empty() {
+        mounts::forget_table();
     }
     failpoint::hit("agent.clean.after_probes");
 
@@ -263,6 +268,9 @@ async fn run_steps(context: RunContext<'_>) -> Result<(Vec<StepResult>, bool), C
             let position = results.iter().flatten().count();
             outside = outside_processes::run(plan, target, deadline, cancel).await.map(|result| (position, result));
             failed = outside.as_ref().filter(|(_, result)| !result.observed).map(|_| OUTSIDE_PROCESSES_STEP);
+            if outside.is_some() {
+                mounts::forget_table();
+            }
         }
 
         let concurrent = stage.len() > 1 && !has_little_work;

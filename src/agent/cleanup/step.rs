@@ -17,7 +17,7 @@ use remuda_wire::v1::{CleaningPlan, Step, StepResult};
 use super::{RunContext, caches, files, ipc, limits, marker, owned_files, reset, results, sockets, unmount};
 use crate::host::job_access::HostWriteAccess;
 use crate::host::last_job::{self, JobStart};
-use crate::os::mounts::Stacks;
+use crate::os::mounts::{self, Stacks};
 use crate::processes::{ProcessSearchScope, StepControl, StepError, StepTally, Target, spawn_blocking_in_span};
 use crate::residue::{SnapshotScope, baseline};
 use crate::rootfs::{RootCheck, RootReport};
@@ -71,6 +71,11 @@ pub(super) async fn run_step(step: &Step, concurrent: bool, context: RunContext<
         let timeout = step_timeout.min(deadline.saturating_duration_since(Instant::now()));
         let control = StepControl::new(timeout, cancel);
         let (ended, tally) = attempt_step(step, concurrent, context, &control).await;
+        // During any other step, a process may have renamed a directory that contains a mount.
+        if !matches!(step.kind(), Kind::Mounts | Kind::Files | Kind::Temp | Kind::Ipc | Kind::Sockets | Kind::Baseline)
+        {
+            mounts::forget_table();
+        }
         total.evidence.merge(tally.evidence);
         total.removed += tally.removed;
         total.left = tally.left;
@@ -97,7 +102,7 @@ pub(super) async fn run_step(step: &Step, concurrent: bool, context: RunContext<
             break Outcome::Failed;
         }
         tokio::select! {
-            () = tokio::time::sleep(RETRY_DELAY) => {}
+            () = tokio::time::sleep(RETRY_DELAY) => mounts::forget_table(),
             () = cancel.cancelled() => break Outcome::Failed,
         }
     };
@@ -160,6 +165,7 @@ async fn attempt_step(
         Ok(Kind::Reset) => {
             failpoint::hit("agent.clean.before_reset");
             let (reset, mut tally) = reset::run_reset(step, plan, target, control).await;
+            mounts::forget_table();
             if reset.is_err() || tally.left > 0 {
                 return (reset, tally);
             }

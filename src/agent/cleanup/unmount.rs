@@ -100,6 +100,7 @@ fn unmount_all(
         }
 
         backoff.wait(control)?;
+        mounts::forget_table();
     }
 }
 

@@ -1,18 +1,22 @@
 //! Reads the mounts that this process sees from /proc/self/mountinfo.
 //!
-//! The list is never cached. The kernel sends notifications for mounts and unmounts, but not when a directory that
-//! contains a mount is renamed.
+//! The kernel sends notifications for mounts and unmounts, but not when a directory that contains a mount is renamed.
+//! The table is therefore read every time, except in [`reusing_table`], whose caller knows when that may happen.
 //!
 //! # Invariants
 //!
 //! * Mount points are returned unescaped, including those that are not UTF-8.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, StatxAttributes, StatxFlags};
 
 use crate::os::kernel;
@@ -30,14 +34,73 @@ pub(crate) struct Mount {
     pub root: PathBuf,
 }
 
+const OWN_TABLE: &str = "/proc/self/mountinfo";
+
+/// The state of a thread that is in [`reusing_table`].
+struct TableReuse {
+    /// The directory in which the thread renames entries itself.
+    renames_in: PathBuf,
+    /// The last table, and a file that was opened before it was read. The kernel reports changes through that file.
+    last: Option<(Rc<[Mount]>, File)>,
+}
+
+thread_local! {
+    static TABLE_REUSE: RefCell<Option<TableReuse>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`, during which this thread reads the mount table again only if something was mounted or unmounted.
+///
+/// `work` may rename entries below `renames_in`. It must call [`forget_table`] whenever anything else that contains a
+/// mount may have been renamed.
+pub(crate) fn reusing_table<T>(renames_in: PathBuf, work: impl FnOnce() -> T) -> T {
+    /// Ends the reuse even after a panic, because the thread may belong to a pool.
+    struct Guard;
+    impl Drop for Guard {
+        fn drop(&mut self) {
+            TABLE_REUSE.set(None);
+        }
+    }
+
+    let _guard = Guard;
+    TABLE_REUSE.set(Some(TableReuse { renames_in, last: None }));
+    work()
+}
+
+/// Makes this thread read the mount table again when it next needs it.
+pub(crate) fn forget_table() {
+    TABLE_REUSE.with_borrow_mut(|reuse| reuse.iter_mut().for_each(|reuse| reuse.last = None));
+}
+
+fn own_table() -> io::Result<Rc<[Mount]>> {
+    TABLE_REUSE.with_borrow_mut(|reuse| {
+        let Some(reuse) = reuse else { return read_table(OWN_TABLE).map(Rc::from) };
+        let is_unchanged = |file: &File| {
+            rustix::event::poll(&mut [PollFd::new(file, PollFlags::PRI)], Some(&Timespec::default())) == Ok(0)
+        };
+        if let Some((table, file)) = &reuse.last
+            && is_unchanged(file)
+        {
+            return Ok(Rc::clone(table));
+        }
+
+        reuse.last = None;
+        let file = File::open(OWN_TABLE)?;
+        let table: Rc<[Mount]> = read_table(OWN_TABLE)?.into();
+        if !table.iter().any(|mount| is_below(&mount.point, &reuse.renames_in)) {
+            reuse.last = Some((Rc::clone(&table), file));
+        }
+        Ok(table)
+    })
+}
+
 /// Returns all mounts, oldest first.
 pub(crate) fn read() -> io::Result<Vec<Mount>> {
-    read_table("/proc/self/mountinfo")
+    Ok(own_table()?.to_vec())
 }
 
 /// Returns the mount points of the mounts that are not read-only.
 pub(crate) fn writable_points() -> io::Result<Vec<PathBuf>> {
-    let table = kernel::read("/proc/self/mountinfo")?;
+    let table = kernel::read(OWN_TABLE)?;
     let is_writable = |line: &&[u8]| line.split(|byte| *byte == b' ').nth(5).is_some_and(|it| it.starts_with(b"rw"));
     Ok(table.split(|byte| *byte == b'\n').filter(is_writable).filter_map(parse).map(|mount| mount.point).collect())
 }
@@ -109,10 +172,8 @@ fn matching_mounts(roots: &[PathBuf], matches_root: impl Fn(&Path, &Path) -> boo
     if roots.is_empty() {
         return Ok(Vec::new());
     }
-    let mut found = read()?;
-    found.retain(|mount| roots.iter().any(|root| matches_root(&mount.point, root)));
-    found.reverse();
-    Ok(found)
+    let is_match = |mount: &&Mount| roots.iter().any(|root| matches_root(&mount.point, root));
+    Ok(own_table()?.iter().rev().filter(is_match).cloned().collect())
 }
 
 /// Returns `true` if `path` is a directory that its owner can fully access and that is not a mount point.
@@ -166,7 +227,7 @@ fn is_below(point: &Path, root: &Path) -> bool {
 
 /// Returns the other paths at which bind mounts expose `path` or its subdirectories. `path` must not contain symlinks.
 pub(crate) fn elsewhere(path: &Path) -> io::Result<Vec<PathBuf>> {
-    let mounts = read()?;
+    let mounts = own_table()?;
     // Of several mounts at one point, this picks the newest, which hides the others.
     let enclosing = mounts.iter().filter(|mount| path.starts_with(&mount.point));
     let Some(here) = enclosing.max_by_key(|mount| mount.point.components().count()) else { return Ok(Vec::new()) };
@@ -273,6 +334,40 @@ mod tests {
             version >= (5, 8),
             "expected support from Linux 5.8 on, or each cleaning step reads all mounts"
         );
+    }
+
+    #[test]
+    fn reused_table_shows_mounts_unmounts_and_renames() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let [own, other] = ["own", "other"].map(|name| temp_dir.path().join(name));
+        let points =
+            || -> Vec<_> { below(&[temp_dir.path().into()]).unwrap().into_iter().map(|it| it.point).collect() };
+
+        reusing_table(own.clone(), || {
+            // Other tests may be mounting something.
+            assert!((0..1000).any(|_| Rc::ptr_eq(&own_table().unwrap(), &own_table().unwrap())));
+            for directory in [&own, &other] {
+                let [before, after] = ["before", "after"].map(|name| directory.join(name));
+                std::fs::create_dir_all(before.join("point")).unwrap();
+                if rustix::mount::mount_bind(before.join("point"), before.join("point")).is_err() {
+                    return crate::host::fixtures::skip("no right to mount");
+                }
+                let mounted = points();
+
+                std::fs::rename(&before, &after).unwrap();
+                if *directory == other {
+                    forget_table();
+                }
+                let renamed = points();
+
+                rustix::mount::unmount(after.join("point"), rustix::mount::UnmountFlags::DETACH).unwrap();
+                assert_eq!(
+                    [mounted, renamed, points()],
+                    [vec![before.join("point")], vec![after.join("point")], vec![]]
+                );
+            }
+        });
+        assert!(!Rc::ptr_eq(&own_table().unwrap(), &own_table().unwrap()));
     }
 
     #[test]
