@@ -41,9 +41,10 @@ pub(crate) type Snapshot = BTreeSet<String>;
 
 /// The bookkeeping files that the agent keeps in a worker's directory, such as the host's baseline. Snapshots ignore
 /// them.
-const AGENT_BOOKKEEPING_FILES: [&str; 8] = [
+const AGENT_BOOKKEEPING_FILES: [&str; 9] = [
     "baseline.json",
     "kept/activity",
+    "kept/asides",
     "kept/declared.json",
     "kept/installed",
     "kept/left-directories",
