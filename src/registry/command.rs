@@ -416,9 +416,9 @@ impl Command {
         self.into()
     }
 
-    /// Returns `true` if the command affects only a few workers regardless of the cluster's size, so that applying it
-    /// takes microseconds. Commands on sessions and pools may affect thousands.
-    pub fn is_small(&self) -> bool {
+    /// Returns `true` if the command affects only a few workers regardless of the cluster's size. Commands on
+    /// sessions and pools may affect thousands.
+    pub(crate) fn is_small(&self) -> bool {
         const MAX_SMALL_COMMAND_ITEMS: usize = 64;
         match self {
             Self::AcquireWorker(_)

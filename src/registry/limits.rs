@@ -16,23 +16,17 @@ pub const GRANTS_PER_ENTRY_MAX: usize = 256;
 /// 5.
 pub(crate) const CLASSES_PER_POOL_MAX: usize = 1_000;
 /// The maximum number of classes (distinct sets of worker labels) in a pool, from feature level `LARGE_POOLS_LEVEL`.
-/// Every host has its own class, and each new selector is matched against every class.
+/// Every host has its own class.
 pub const CLASSES_PER_LARGE_POOL_MAX: usize = 20_000;
 /// Bounds the memory of a pool's queue, which records the sets of worker labels that each waiting selector matches.
 /// With this many matches, the pool stops queueing requests with new selectors.
 ///
-/// Each match takes about 60 bytes. A pool with up to 2,000 label sets never reaches this limit.
+/// Each match takes from 2 bits to 16 bytes. A pool with up to 2,000 label sets never reaches this limit.
 pub(crate) const WAITING_MATCHES_PER_POOL_MAX: usize = 2_000_000;
 /// The maximum number of distinct selectors among a pool's queued requests. A freed worker is offered to the queue of
 /// each selector that matches its labels.
 pub(crate) const WAITING_SELECTORS_PER_POOL_MAX: usize = 1_000;
-/// The maximum number of selectors per pool whose matching label sets are cached. The cache is cleared when it
-/// overflows.
-pub(crate) const SELECTOR_CACHE_MAX: usize = 4_096;
-/// The maximum total number of matches between selectors and sets of worker labels that a pool caches. Each takes four
-/// bytes.
-pub(crate) const SELECTOR_CACHE_CLASSES_MAX: usize = 4_000_000;
-/// The maximum number of requirements in a selector. Each is evaluated against every distinct label set in the pool.
+/// The maximum number of requirements in a selector. Each is looked up in the pool's index of labels.
 pub const SELECTOR_REQUIREMENTS_MAX: usize = 64;
 /// The maximum number of workers per agent. An entry that opens or ends a session updates each of them.
 pub const WORKERS_PER_AGENT_MAX: usize = 1_024;

@@ -241,7 +241,9 @@ impl Farm {
         let position =
             |job: &usize| Some((*job, queue.iter().position(|(it, _)| Some(it.id) == self.jobs[*job].waiter)?));
         let (jobs, positions): (Vec<_>, Vec<_>) = jobs.iter().filter_map(position).unzip();
-        jobs.into_iter().zip(self.state.outlook(&pool()).standings(&queue, positions.into_iter())).collect()
+        jobs.into_iter()
+            .zip(self.state.queue_snapshot(&pool()).outlook().standings(&queue, positions.into_iter()))
+            .collect()
     }
 
     fn estimate_waits(&mut self, planned: &[Action]) {

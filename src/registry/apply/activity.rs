@@ -23,7 +23,7 @@ impl Entry<'_> {
 
         // Logs of earlier feature levels must replay to the same state.
         let counts_misses = self.has_feature_level(limits::MISSED_JOBS_LEVEL);
-        let has_free_match = index.best_free.values().any(|class| queue.classes.contains(class));
+        let has_free_match = !queue.classes.is_disjoint(&index.free_classes);
         let has_too_few = counts_misses && count(StateKind::Available) < u64::from(wanted);
         let lacks_workers = !has_free_match || has_too_few;
         let is_idle = count(StateKind::Busy) + count(StateKind::Cleaning) == 0;

@@ -31,12 +31,15 @@ use crate::scheduling::cache_resets::RESET_CACHES_LABEL;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::sharing::FairShareRank;
 use crate::scheduling::waiter::{Place, QueueKey, Waiter};
-use crate::store::index::{PoolIndex, WaitQueue};
+use crate::store::index::{ClassSet, PoolIndex, WaitQueue};
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
 use super::acquire::WaiterEndReason;
 use super::entry::{Entry, TransitionDetail};
+
+/// About how many entries of a pool's best free workers can be tested in the time that it takes to look up one class.
+const STEPS_PER_CLASS_LOOKUP: usize = 4;
 
 /// Whether the requesting job is preemptible, and its position in the queue.
 type RequesterPriority = (bool, Place);
@@ -76,9 +79,8 @@ impl Entry<'_> {
                 return Some(vec![self.state.intern_worker_id(&id)]);
             }
         }
-        let classes = self.state.matching_classes(pool, selector);
-        let contains = |class: &u32| classes.binary_search(class).is_ok();
-        self.state.free_workers_in_classes(pool, classes.iter(), contains, place, count as usize)
+        let classes = self.state.index.pools[pool].labels.matching(selector);
+        self.state.free_workers_in_classes(pool, &classes, place, count as usize)
     }
 
     /// Leases an Available worker to `holder`, making it Busy. Returns the lease's epoch.
@@ -165,10 +167,8 @@ impl Entry<'_> {
         if index.waiting == 0 {
             return None;
         }
-        let class = index.classes.get(&worker.class).expect("every worker belongs to a label class");
-        let unnamed = class.wait_keys.iter().filter_map(|key| index.first_in_turn(key));
-        let labels = &class.labels;
-        let named = index.queues_for_worker(&id.name).filter(|(key, _)| key.0.1.matches(labels));
+        let unnamed = index.queues_for_class(worker.class).filter_map(|queue| index.first_in_queue(queue));
+        let named = index.queues_for_worker(&id.name).filter(|(_, queue)| queue.classes.contains(worker.class));
         unnamed.chain(named.filter_map(|(_, queue)| queue.waiters.first().copied())).min()
     }
 
@@ -251,8 +251,7 @@ impl Entry<'_> {
         }
         let worker = self.state.workers.get(id).expect("the caller has found the worker");
         let index = self.state.index.pools.get(&id.pool).expect("every worker has a pool");
-        let class = index.classes.get(&worker.class).expect("every worker belongs to a label class");
-        if class.wait_keys.iter().any(|key| index.is_one_worker_short(key)) {
+        if index.queues_for_class(worker.class).any(|queue| index.is_one_worker_short(queue)) {
             self.state.set_grants_pending(&id.pool, true);
         }
     }
@@ -264,7 +263,7 @@ impl Entry<'_> {
             return;
         }
         let index = self.state.index.pools.get(pool).expect("every worker has a pool");
-        if index.wait_queues.keys().any(|key| index.is_one_worker_short(key)) {
+        if index.wait_queues.iter().any(|queue| index.is_one_worker_short(queue)) {
             self.state.set_grants_pending(pool, true);
         }
     }
@@ -330,61 +329,69 @@ impl State {
         index.is_some_and(|index| index.waiting > 0 && index.counts[StateKind::Available as usize] > 0)
     }
 
-    /// Returns `true` if a request at queue position `place` may take the free workers of `class`, a group of workers
-    /// with identical labels. It may not if they are reserved for an earlier request that wants several workers and is
-    /// still collecting them.
-    fn has_first_claim_on_class(
+    /// Returns those of `classes` (groups of workers with identical labels) whose free workers a request at queue
+    /// position `place` may take. It may not take workers that are reserved for an earlier request that wants several
+    /// and is still collecting them.
+    fn without_reserved(
         &self,
         pool: &PoolId,
-        index: &PoolIndex,
-        class: u32,
+        mut classes: ClassSet,
         (makes_way, place): RequesterPriority,
-    ) -> bool {
+    ) -> ClassSet {
         if !self.has_multi_worker_waiters() {
-            return true;
+            return classes;
         }
-        // Stop at the first earlier waiter, since a new acquire is usually behind most waiters.
-        let mut keys = index.classes.get(&class).into_iter().flat_map(|class| &class.wait_keys);
-        let Some(share) = self.index.shares.get(pool) else {
-            return keys.all(|key| index.first_in_turn(key).is_none_or(|first| first >= place));
+        let index = &self.index.pools[pool];
+        let share = self.index.shares.get(pool);
+        let goes_first = |key: &QueueKey, queue: &WaitQueue| match share {
+            None => index.first_in_queue((key, queue)).is_some_and(|first| first < place),
+            // In a shared pool the acquire queues behind any eligible waiter, and is served in the same entry if its
+            // turn comes first.
+            Some(share) => {
+                share.has_eligible_waiter(index, key, false)
+                    || (makes_way && share.has_eligible_waiter(index, key, true))
+            }
         };
-        // In a shared pool the acquire queues behind any eligible waiter, and is served in the same entry if its turn
-        // comes first.
-        keys.all(|key| {
-            !(share.has_eligible_waiter(index, key, false)
-                || (makes_way && share.has_eligible_waiter(index, key, true)))
-        })
+
+        for (key, queue) in index.unnamed_queues() {
+            if classes.is_empty() {
+                break;
+            }
+            if !classes.is_disjoint(&queue.classes) && goes_first(key, queue) {
+                classes = classes.difference(&queue.classes);
+            }
+        }
+        classes
     }
 
     /// Returns `true` if the worker is free, matches `selector` and is not reserved for an earlier queued request.
     fn is_free_for(&self, id: &WorkerId, selector: &Selector, place: RequesterPriority) -> bool {
-        let Some((worker, index)) = self.workers.get(id).zip(self.index.pools.get(&id.pool)) else { return false };
+        let Some(worker) = self.workers.get(id) else { return false };
         let free = worker.state.kind() == StateKind::Available && selector.matches(self.labels(worker));
-        free && self.has_first_claim_on_class(&id.pool, index, worker.class, place)
+        free && !self.without_reserved(&id.pool, ClassSet::from_iter([worker.class]), place).is_empty()
     }
 
     /// Returns the best `count` free workers from `classes` (groups of workers with identical labels), or `None` if
-    /// there are too few. Skips workers that are reserved for requests ahead of queue position `place`. `contains`
-    /// tests whether a class is among `classes`.
-    fn free_workers_in_classes<'a>(
+    /// there are too few. Skips workers that are reserved for requests ahead of queue position `place`.
+    fn free_workers_in_classes(
         &self,
         pool: &PoolId,
-        classes: impl ExactSizeIterator<Item = &'a u32>,
-        contains: impl Fn(&u32) -> bool,
+        classes: &ClassSet,
         place: RequesterPriority,
         count: usize,
     ) -> Option<Vec<WorkerId>> {
         let (pool, index) = self.index.pools.get_key_value(pool)?;
-        let is_unreserved = |class: &u32| self.has_first_claim_on_class(pool, index, *class, place);
+        let open = self.without_reserved(pool, classes.intersection(&index.free_classes), place);
+
         // The best `count` workers are in the `count` classes whose best workers come first. The search for those
-        // classes gives up once it has cost as much as a scan of the matching classes.
-        let searched = index.best_free.values().take(classes.len());
-        let first: Vec<_> = searched.filter(|class| contains(class) && is_unreserved(class)).take(count).collect();
-        if first.len() == count || index.best_free.len() <= classes.len() {
-            return best_free_workers(pool, index, first.into_iter(), count);
+        // classes gives up once it has cost as much as a scan of the open classes.
+        let searched = index.best_free.values().copied().take(open.len() * STEPS_PER_CLASS_LOOKUP);
+        let first: Vec<_> = searched.filter(|class| open.contains(*class)).take(count).collect();
+        if first.len() == count {
+            best_free_workers(pool, index, first.into_iter(), count)
+        } else {
+            best_free_workers(pool, index, open.iter(), count)
         }
-        let has_free = |class: &u32| !index.classes[class].free.is_empty();
-        best_free_workers(pool, index, classes.filter(|class| has_free(class) && is_unreserved(class)), count)
     }
 
     /// Returns the free workers to lease to the request at position `place`, which heads the wait queue `key`. Returns
@@ -397,24 +404,23 @@ impl State {
             return self.is_free_for(&id, selector, place).then(|| vec![id]);
         }
         let queue = self.index.pools.get(pool)?.wait_queues.get(key)?;
-        let contains = |class: &u32| queue.classes.contains(class);
-        self.free_workers_in_classes(pool, queue.classes.iter(), contains, place, *count as usize)
+        self.free_workers_in_classes(pool, &queue.classes, place, *count as usize)
     }
 }
 
 /// Returns the `count` preferred free workers from these label classes (groups of workers with identical labels), or
 /// `None` if there are too few.
-pub(super) fn best_free_workers<'a>(
+pub(super) fn best_free_workers(
     pool: &PoolId,
     index: &PoolIndex,
-    classes: impl Iterator<Item = &'a u32>,
+    classes: impl Iterator<Item = u32>,
     count: usize,
 ) -> Option<Vec<WorkerId>> {
     let id = |(_, name): &(Offer, Arc<str>)| WorkerId { pool: pool.clone(), name: name.clone() };
     if count == 1 {
-        return classes.filter_map(|class| index.classes[class].free.first()).min().map(|first| vec![id(first)]);
+        return classes.filter_map(|class| index.classes[&class].free.first()).min().map(|first| vec![id(first)]);
     }
-    let mut first: Vec<_> = classes.flat_map(|class| index.classes[class].free.iter().take(count)).collect();
+    let mut first: Vec<_> = classes.flat_map(|class| index.classes[&class].free.iter().take(count)).collect();
     if first.len() < count {
         return None;
     }

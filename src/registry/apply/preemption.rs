@@ -93,7 +93,7 @@ impl State {
             return worker.map(|worker| worker.id.clone()).into_iter().collect();
         }
         // Free workers are already reserved for a multi-worker acquire, either this one or an earlier one.
-        let free = if key.1 > 1 { index.matching_workers_by_state(queue)[StateKind::Available as usize] } else { 0 };
+        let free = if key.1 > 1 { index.workers.count(&queue.classes)[StateKind::Available as usize] } else { 0 };
         let count = usize::try_from(u64::from(key.1).saturating_sub(free)).unwrap_or(0).max(1);
         let names = share.preemption_victims(queue, count).into_iter();
         names.map(|name| WorkerId { pool: pool.clone(), name: name.clone() }).collect()

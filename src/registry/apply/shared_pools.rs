@@ -4,7 +4,7 @@
 //! A freed worker goes to the first waiter in turn immediately. Free workers are offered again after each command that
 //! may have made room under a limit or changed the reservations of a multi-worker acquire.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::command::AcquireWorker;
@@ -16,6 +16,7 @@ use crate::scheduling::selector::Labels;
 use crate::scheduling::sharing::usage::LeaseUsage;
 use crate::scheduling::sharing::{FairShareRank, Grounds, TeamJobGroup};
 use crate::scheduling::waiter::{Place, QueueKey, Waiter};
+use crate::store::index::ClassSet;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 use crate::violation::Violations;
@@ -143,11 +144,12 @@ impl Entry<'_> {
         let share = &self.state.index.shares[&id.pool];
         let queues = &self.state.index.pools[&id.pool].wait_queues;
         let fits = |key: &QueueKey| {
-            key.0.0.as_ref().is_none_or(|name| *name == id.name) && queues[key].classes.contains(&class)
+            key.0.0.as_ref().is_none_or(|name| *name == id.name) && queues[key].classes.contains(class)
         };
         let keeps_one = |key: &QueueKey| {
+            let classes = &queues[key].classes;
             let mut others = share.has[party].iter().filter(|(other, count)| **other != class || **count > 1);
-            key.0.0.is_none() && others.any(|(class, _)| queues[key].classes.contains(class))
+            key.0.0.is_none() && others.any(|(class, _)| classes.contains(*class))
         };
         let lines = || share.waiting_queues_of(party).filter(|(key, _)| fits(key));
         if lines().any(|(key, _)| keeps_one(key)) {
@@ -182,8 +184,8 @@ impl State {
             return None;
         }
         let named = name.into_iter().flat_map(|name| index.queues_for_worker(name));
-        let named = named.filter(|(_, queue)| queue.classes.contains(&class)).map(|(key, _)| key);
-        let keys: Vec<_> = index.classes[&class].wait_keys.iter().chain(named).collect();
+        let named = named.filter(|(_, queue)| queue.classes.contains(class));
+        let keys: Vec<_> = index.queues_for_class(class).chain(named).map(|(key, _)| key).collect();
         let late_before = self.log_time() - self.pools.get(pool)?.spec.lease.max;
         self.index.shares.get_mut(pool)?.first_in_turn(index, &keys, late_before)
     }
@@ -192,7 +194,7 @@ impl State {
     pub(crate) fn next_grant(&mut self, pool: &PoolId) -> Option<(FairShareRank, Vec<WorkerId>)> {
         let index = &self.index.pools[pool];
         let share = &self.index.shares[pool];
-        let mut classes = BTreeSet::new();
+        let mut wanted = Vec::new();
         let mut named = Vec::new();
         for (key, queue) in &index.wait_queues {
             let is_open =
@@ -202,23 +204,12 @@ impl State {
                     .requested_worker(pool, name, queue)
                     .filter(|worker| worker.state.kind() == StateKind::Available);
                 named.extend(worker.filter(|_| is_open()).map(|worker| (worker.class, worker.id.clone())));
-            } else if !index.best_free.is_empty() && is_open() {
-                classes.extend(index.classes_with_free_workers(queue));
+            } else if !queue.classes.is_disjoint(&index.free_classes) && is_open() {
+                wanted.push(queue.classes.intersection(&index.free_classes));
             }
         }
 
-        let mut firsts: BTreeMap<WaiterId, (FairShareRank, Vec<u32>)> = BTreeMap::new();
-        let mut last: Option<(u32, Option<FairShareRank>)> = None;
-        for class in classes {
-            // Each host has its own class, and most classes match the same queues, so reuse the previous result.
-            let all = &self.index.pools[pool].classes;
-            let known = last.filter(|(other, _)| all[other].wait_keys == all[&class].wait_keys);
-            let turn = known.map_or_else(|| self.first_in_turn(pool, class, None), |(_, turn)| turn);
-            last = Some((class, turn));
-            let Some(turn) = turn else { continue };
-            firsts.entry(turn.place.1).or_insert((turn, Vec::new())).1.push(class);
-        }
-
+        let firsts = self.first_waiters_of_classes(pool, &ClassSet::union(wanted.iter()));
         let mut grants = Vec::new();
         for (class, id) in named {
             let turn = self
@@ -230,12 +221,49 @@ impl State {
             let workers = best_free_workers(
                 pool,
                 &self.index.pools[pool],
-                classes.iter(),
+                classes.into_iter(),
                 self.requested_worker_count(waiter) as usize,
             );
             grants.extend(workers.map(|workers| (turn, workers)));
         }
 
         grants.into_iter().min_by_key(|(turn, _)| *turn)
+    }
+
+    /// Groups label classes by the queued request that fair sharing would serve first with one of their workers.
+    fn first_waiters_of_classes(
+        &mut self,
+        pool: &PoolId,
+        classes: &ClassSet,
+    ) -> BTreeMap<WaiterId, (FairShareRank, Vec<u32>)> {
+        let index = &self.index.pools[pool];
+        let mut matching_all = Vec::new();
+        let mut matching_some = BTreeMap::<u32, Vec<&QueueKey>>::new();
+        for (key, queue) in index.unnamed_queues() {
+            if classes.is_subset(&queue.classes) {
+                matching_all.push(key);
+            } else {
+                let common = classes.intersection(&queue.classes);
+                common.iter().for_each(|class| matching_some.entry(class).or_default().push(key));
+            }
+        }
+
+        let late_before = self.log_time() - self.pools.get(pool).expect("the caller has found the pool").spec.lease.max;
+        let share = self.index.shares.get_mut(pool).expect("the caller has checked that the pool is shared");
+        let mut firsts = BTreeMap::new();
+        let mut last: Option<(&[&QueueKey], Option<FairShareRank>)> = None;
+        for class in classes.iter() {
+            // Each host has its own class, and most classes match the same queues, so reuse the previous result.
+            let own = matching_some.get(&class).map_or(&[][..], Vec::as_slice);
+            let turn = match last {
+                Some((previous, turn)) if previous == own => turn,
+                _ => share.first_in_turn(index, &[&matching_all[..], own].concat(), late_before),
+            };
+            last = Some((own, turn));
+
+            let Some(turn) = turn else { continue };
+            firsts.entry(turn.place.1).or_insert((turn, Vec::new())).1.push(class);
+        }
+        firsts
     }
 }

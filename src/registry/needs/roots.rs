@@ -1,5 +1,7 @@
 //! Finds the hosts that cannot build their pool's root.
 
+use std::collections::BTreeSet;
+
 use super::{Detail, MAX_LISTED_PROBLEMS, Need, NeedKind};
 use crate::id::{PoolId, WorkerId};
 use crate::model::worker::StateKind;
@@ -11,7 +13,12 @@ impl State {
     pub fn root_needs(&self, pool: &PoolId) -> Vec<Need> {
         let has_roots = self.pool(pool).is_some_and(|pool| pool.spec.plan.root().is_some());
         let workers = self.workers.range(WorkerId::new(pool.clone(), "")..).map(|(_, worker)| worker);
-        let mut workers: Vec<_> = workers.take_while(|worker| has_roots && worker.id.pool == *pool).collect();
+        let workers = workers.take_while(|worker| has_roots && worker.id.pool == *pool);
+        let failed = workers.filter(|worker| worker.extensions().root_failure.is_some());
+        let agents: BTreeSet<_> = failed.map(|worker| &worker.agent).collect();
+
+        let workers = agents.into_iter().flat_map(|agent| self.workers_of(agent));
+        let mut workers: Vec<_> = workers.filter(|worker| worker.id.pool == *pool).collect();
         workers.retain(|worker| worker.session.is_some() && worker.state.kind() != StateKind::Retired);
 
         // A busy worker's report is as old as its job, so only each agent's latest report counts.

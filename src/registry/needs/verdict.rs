@@ -16,6 +16,7 @@
 //!
 //! * A verdict with the status `Degraded` or `Unable` lists a problem.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Detail, Impediment, MAX_LISTED_PROBLEMS, Need, NeedKind};
@@ -171,6 +172,8 @@ impl Assessment<'_> {
         let Self { state, index, pool: Pool { id: pool, .. }, .. } = self;
         let waiter = |id: Option<WaiterId>| state.waiters.get(&id?);
         let expects_autoscaler = index.working_count() == 0 && self.may_scale_out();
+        // Most starting hosts have the same labels.
+        let starting: BTreeSet<_> = state.labels_of_starting_hosts(pool).collect();
         let mut summary = QueueSummary::default();
 
         for (queue_key @ (key, wanted), queue) in &index.wait_queues {
@@ -180,7 +183,7 @@ impl Assessment<'_> {
 
             let (name, selector) = key;
             let awaits_autoscaler = expects_autoscaler && !self.is_overdue(oldest.queued_at);
-            if name.is_none() && (awaits_autoscaler || state.starting_hosts(pool, selector) > 0) {
+            if name.is_none() && (awaits_autoscaler || starting.iter().any(|labels| selector.matches(labels))) {
                 continue;
             }
 

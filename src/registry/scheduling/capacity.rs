@@ -12,6 +12,7 @@ use crate::scheduling::queue::{Outlook, Wanting, WorkerDemand, count_in_service}
 use crate::scheduling::selector::Selector;
 use crate::scheduling::sharing::Team;
 use crate::scheduling::sharing::usage::Usage;
+use crate::store::index::ClassSet;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
@@ -20,6 +21,8 @@ pub(crate) const WAIT_ACCEPTED: Millis = Millis::mins(5);
 /// Limits how many free workers are read to estimate when a host last ran a job. Free workers with identical labels
 /// form a sorted list, and this many are read from each end of it.
 const IDLE_HOST_SAMPLE_SIZE: usize = 64;
+/// About how many label classes and workers a search for idle hosts reads each time that it locks the state.
+const IDLE_HOST_READS_PER_STEP: usize = if cfg!(test) { 4 } else { 1_000 };
 
 /// A team's current leases, waiting jobs and past usage in a pool.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -71,36 +74,97 @@ impl State {
         }
         teams
     }
+}
 
-    /// Returns the hosts that a pool does not currently need, longest idle first. On such a host, every worker that is
-    /// in service is free, and no queued request matches any worker.
-    pub fn idle_hosts(&self, pool: &PoolId) -> Vec<IdleHost> {
-        let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
-        let mut idle = BTreeMap::<_, IdleHost>::new();
-        let mut needed = BTreeSet::new();
-        for class in index.classes.values() {
+/// A search for the hosts that a pool does not currently need. On such a host, every worker that is in service is free,
+/// and no queued request matches any worker.
+///
+/// The search proceeds in steps, so that the caller can release the state's lock between them.
+pub struct IdleHostSearch<'a> {
+    pool: &'a PoolId,
+    /// The label classes that a queued request matches.
+    wanted: ClassSet,
+    next_class: u32,
+    /// The label classes with only free workers in service, each described as if it were a whole host.
+    idle: Vec<IdleHost>,
+    needed: Vec<Arc<str>>,
+}
+
+impl<'a> IdleHostSearch<'a> {
+    /// Starts a search in `pool`, whose queue `outlook` describes.
+    pub fn new(pool: &'a PoolId, outlook: &Outlook) -> Self {
+        let unnamed = outlook.fitting.iter().filter(|((name, _), _)| name.is_none());
+        let wanted = ClassSet::union(unnamed.map(|(_, fitting)| &*fitting.classes));
+        Self { pool, wanted, next_class: 0, idle: Vec::new(), needed: Vec::new() }
+    }
+
+    /// Reads the next label classes. Returns `true` if more remain.
+    pub fn step(&mut self, state: &State) -> bool {
+        let Some(index) = state.index.pools.get(self.pool) else { return false };
+        let mut reads = 0;
+        for (&number, class) in index.classes.range(self.next_class..) {
+            if reads >= IDLE_HOST_READS_PER_STEP {
+                self.next_class = number;
+                return true;
+            }
+            reads += 1;
+
             let Some(host) = class.labels.get(HOST_LABEL) else { continue };
             let workers = class.free.len() as u64;
-            if count_in_service(&class.counts) > workers || !class.wait_keys.is_empty() {
-                needed.insert(host);
+            if count_in_service(&class.counts) > workers || self.wanted.contains(number) {
+                self.needed.push(host.clone());
             } else if workers > 0 {
-                let sampled = class
-                    .free
-                    .iter()
-                    .take(IDLE_HOST_SAMPLE_SIZE)
-                    .chain(class.free.iter().rev().take(IDLE_HOST_SAMPLE_SIZE));
-                let rows =
-                    sampled.filter_map(|(_, name)| self.worker(&WorkerId { pool: pool.clone(), name: name.clone() }));
+                let mut free = class.free.iter();
+                let mut sampled: Vec<_> = free.by_ref().take(IDLE_HOST_SAMPLE_SIZE).collect();
+                sampled.extend(free.rev().take(IDLE_HOST_SAMPLE_SIZE));
+                reads += sampled.len();
+
+                let id = |name: &Arc<str>| WorkerId { pool: self.pool.clone(), name: name.clone() };
+                let rows = sampled.into_iter().filter_map(|(_, name)| state.worker(&id(name)));
                 let since = rows.map(|worker| worker.last_used_at.max(worker.registered.at)).max().unwrap_or_default();
-                let known = idle.entry(host).or_insert_with(|| IdleHost { since, host: host.clone(), workers: 0 });
-                (known.since, known.workers) = (known.since.max(since), known.workers + workers);
+                self.idle.push(IdleHost { since, host: host.clone(), workers });
             }
         }
+        false
+    }
 
-        let mut hosts: Vec<_> = idle.into_values().filter(|idle| !needed.contains(&idle.host)).collect();
+    /// Returns the idle hosts, longest idle first.
+    pub fn finish(self) -> Vec<IdleHost> {
+        let needed = BTreeSet::from_iter(self.needed);
+        let mut hosts = BTreeMap::<_, IdleHost>::new();
+        for class in self.idle.into_iter().filter(|class| !needed.contains(&class.host)) {
+            let known = hosts.entry(class.host.clone()).or_insert(IdleHost { workers: 0, ..class });
+            (known.since, known.workers) = (known.since.max(class.since), known.workers + class.workers);
+        }
+
+        let mut hosts: Vec<_> = hosts.into_values().collect();
         hosts.sort();
         hosts
     }
+}
+
+/// The demand of some waiting jobs, and the number of workers that are to be added for them.
+#[derive(Clone, Copy, Default)]
+struct Claim {
+    wanted: WorkerDemand,
+    added: u64,
+}
+
+impl Claim {
+    const fn plus(self, more: Self) -> Self {
+        Self { wanted: self.wanted.plus(more.wanted), added: self.added + more.added }
+    }
+}
+
+/// The waiting jobs whose selectors match exactly the same workers.
+struct SelectorGroup<'a> {
+    classes: &'a ClassSet,
+    /// The claim of the group's selectors that have been estimated so far.
+    own: Claim,
+    /// The claim of the groups that match only some of these workers.
+    narrower: Claim,
+    /// The number of these workers that run preemptible jobs.
+    preemptible: u64,
 }
 
 impl Outlook {
@@ -136,22 +200,29 @@ impl Outlook {
 
         let mut demand: Vec<_> = demand.into_iter().map(|(key, wanted)| (&self.fitting[key], key, wanted)).collect();
         demand.sort_by_key(|(fitting, key, _)| (fitting.classes.len(), std::cmp::Reverse(key.1.requirements.len())));
-        let mut short: Vec<u64> = Vec::new();
-        for (fitting, key, own) in &demand {
+        let mut groups: Vec<SelectorGroup<'_>> = Vec::new();
+        let mut group_positions = BTreeMap::new();
+        let mut shortages = Vec::new();
+        for (fitting, key, own) in demand {
+            let classes = &*fitting.classes;
+            let position = *group_positions.entry(classes).or_insert_with(|| {
+                let smaller = groups.iter().take_while(|other| other.classes.len() < classes.len());
+                let subsets = smaller.filter(|other| other.classes.is_subset(classes));
+                let narrower = subsets.fold(Claim::default(), |all, other| all.plus(other.own));
+                let preemptible = self.preemptible_workers(fitting);
+                groups.push(SelectorGroup { classes, own: Claim::default(), narrower, preemptible });
+                groups.len() - 1
+            });
+            let group = &mut groups[position];
+
             // Jobs with narrower selectors take some of these workers, and the workers added for them serve this
             // selector too.
-            let mut wanted = *own;
-            let mut added = 0;
-            for ((narrower, _, theirs), for_them) in demand.iter().zip(&short) {
-                if !narrower.classes.is_empty() && narrower.classes.is_subset(&fitting.classes) {
-                    (wanted, added) = (wanted.plus(*theirs), added + for_them);
-                }
-            }
+            let Claim { wanted, added } = group.narrower.plus(group.own).plus(Claim { wanted: own, added: 0 });
 
             // Until job durations are known, assume that each job needs its own worker.
             let usual = if wanted.work == 0 { Millis::hours(24 * 365).0 } else { wanted.work / wanted.workers };
             let free = fitting.workers[StateKind::Available as usize] + fitting.workers[StateKind::Cleaning as usize];
-            let at_once = self.preemptible_workers(fitting) + free + added;
+            let at_once = group.preemptible + free + added;
             let waiting = wanted.workers.saturating_sub(at_once);
             let workers = count_in_service(&fitting.workers) + added;
             let max_wait = self.max_wait.0;
@@ -160,10 +231,14 @@ impl Outlook {
             // The estimate is too low if the running jobs take unusually long, or if one job needs more workers than
             // there are.
             let (overdue, largest) = urgent[key];
-            short.push(estimate.max(overdue.saturating_sub(at_once)).max(largest.saturating_sub(workers)));
-        }
+            let short = estimate.max(overdue.saturating_sub(at_once)).max(largest.saturating_sub(workers));
 
-        let short = demand.iter().zip(short).filter(|(_, short)| *short > 0);
-        short.map(|((_, key, _), short)| (key.1.clone(), short)).collect()
+            // Selectors that match no worker have nothing in common.
+            if !classes.is_empty() {
+                group.own = group.own.plus(Claim { wanted: own, added: short });
+            }
+            shortages.extend((short > 0).then(|| (key.1.clone(), short)));
+        }
+        shortages
     }
 }

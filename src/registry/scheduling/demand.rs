@@ -6,9 +6,10 @@ use std::sync::Arc;
 use crate::id::PoolId;
 use crate::model::host::Host;
 use crate::model::worker::StateKind;
-use crate::scheduling::queue::{IN_SERVICE_STATES, Outlook, Wanting, count_in_service};
+use crate::scheduling::queue::{IN_SERVICE_STATES, Outlook, QueueSnapshot, Wanting, count_in_service};
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::waiter::WaitKey;
+use crate::store::index::ClassSet;
 use crate::store::state::State;
 
 /// The maximum number of queued requests that are read to estimate how many workers a pool needs. It bounds the time
@@ -31,52 +32,96 @@ pub struct HostDemand {
     pub shortages: Vec<(Arc<Selector>, u64)>,
     /// The label classes (groups of workers with identical labels) whose free workers are reserved for a job that is
     /// waiting for several workers.
-    wanted_classes: BTreeSet<u32>,
+    wanted_classes: ClassSet,
 }
 
 impl HostDemand {
-    /// Returns `true` if one of the host's free workers is reserved for a job that is waiting to get several workers at
-    /// once.
-    pub fn wants(&self, state: &State, host: &Host) -> bool {
-        let mut workers = host.agent.iter().flat_map(|agent| state.workers_of(agent));
-        workers.any(|worker| worker.state.kind() == StateKind::Available && self.wanted_classes.contains(&worker.class))
+    /// Returns `true` if one of a host's free workers is reserved for a job that is waiting to get several workers at
+    /// once. `free_classes` comes from [`State::free_classes_of`].
+    pub fn wants(&self, free_classes: &ClassSet) -> bool {
+        !self.wanted_classes.is_disjoint(free_classes)
+    }
+
+    /// Returns the number of missing workers over all selectors.
+    pub fn missing_workers(&self) -> u64 {
+        self.shortages.iter().map(|(_, workers)| workers).sum()
+    }
+}
+
+/// The parts of the state that a [`HostDemand`] needs. Take it under the state's lock, and call [`Self::estimate`]
+/// after releasing the lock.
+#[derive(Debug, Default)]
+pub struct DemandSnapshot<'a> {
+    /// The requests at the front of each queue, in no particular order.
+    queue: Vec<Wanting>,
+    counts: QueueSnapshot,
+    growth: Option<Growth<'a>>,
+}
+
+/// Describes how far a pool can grow by managed hosts.
+#[derive(Debug)]
+struct Growth<'a> {
+    shape: &'a HostShape,
+    /// The number of workers that `hosts.max` hosts have.
+    max_managed: u64,
+    /// The number of the managed hosts' workers that are in service, by label class.
+    managed_by_class: BTreeMap<u32, u64>,
+}
+
+impl DemandSnapshot<'_> {
+    /// Estimates how many more workers the pool's waiting jobs need, and which free workers are reserved for them.
+    pub fn estimate(self) -> HostDemand {
+        let Self { mut queue, counts, growth } = self;
+        queue.sort_by_key(|(waiter, _)| (waiter.rank, waiter.id));
+        let outlook = counts.outlook();
+        if let Some(growth) = &growth {
+            let capacity = growth.capacity_at_maximum(&outlook);
+            queue.retain(|(waiter, count)| u64::from(*count) <= capacity[&waiter.key]);
+        }
+        let mut queue = outlook.filter_by_limits(&queue, growth.is_some());
+
+        let collecting = queue.iter().filter(|(_, count)| *count > 1);
+        let collecting: BTreeSet<&WaitKey> = collecting.map(|(waiter, _)| &waiter.key).collect();
+        let wanted_classes = ClassSet::union(collecting.into_iter().map(|key| &*outlook.fitting[key].classes));
+
+        queue.retain(|(waiter, _)| growth.as_ref().is_none_or(|growth| waiter.key.1.matches(&growth.shape.labels)));
+        HostDemand { shortages: outlook.short(&queue), wanted_classes }
+    }
+}
+
+impl Growth<'_> {
+    /// Returns, for each selector and worker name that requests are waiting for, how many matching workers the pool
+    /// could have if it grew to `hosts.max` hosts.
+    fn capacity_at_maximum<'a>(&self, outlook: &'a Outlook) -> BTreeMap<&'a WaitKey, u64> {
+        let capacities = outlook.fitting.iter().map(|(key @ (name, selector), fitting)| {
+            let mut capacity = count_in_service(&fitting.workers);
+            if name.is_none() && selector.matches(&self.shape.labels) {
+                capacity += self.max_managed.saturating_sub(fitting.classes.sum_of(&self.managed_by_class));
+            }
+            (key, capacity)
+        });
+        capacities.collect()
     }
 }
 
 impl State {
-    /// Estimates how many more workers a pool needs for each label selector that jobs are waiting for.
-    ///
-    /// This applies [`Outlook::short`] to the requests at the front of each queue. They are read from memory rather
-    /// than storage, so they are consistent with the rest of this state.
-    pub fn shortages(&self, pool: &PoolId) -> Vec<(Arc<Selector>, u64)> {
-        self.host_demand(pool, None).shortages
-    }
-
-    /// Estimates how many more workers a pool's waiting jobs need, and which free workers are reserved for them.
-    /// `shape` gives the number and labels of the workers on a new host. If it is set, jobs that such hosts could never
-    /// serve are ignored.
-    pub fn host_demand(&self, pool: &PoolId, shape: Option<&HostShape>) -> HostDemand {
-        let mut queue = self.front_of_queues(pool);
+    /// Copies what is needed to estimate how many more workers a pool's waiting jobs need. `shape` gives the number and
+    /// labels of the workers on a new host. If it is set, jobs that such hosts could never serve are ignored.
+    pub fn demand_snapshot<'a>(&self, pool: &PoolId, shape: Option<&'a HostShape>) -> DemandSnapshot<'a> {
+        let queue = self.front_of_queues(pool);
         if queue.is_empty() {
-            return HostDemand::default();
+            return DemandSnapshot::default();
         }
-
-        let outlook = self.outlook(pool);
-        if let Some(shape) = shape {
-            let capacity = self.capacity_at_maximum(pool, &outlook, shape);
-            queue.retain(|(waiter, count)| u64::from(*count) <= capacity[&waiter.key]);
-        }
-        let mut queue = outlook.filter_by_limits(&queue, shape.is_some());
-
-        let collecting = queue.iter().filter(|(_, count)| *count > 1);
-        let collecting: BTreeSet<&WaitKey> = collecting.map(|(waiter, _)| &waiter.key).collect();
-        let wanted_classes = collecting.into_iter().flat_map(|key| &outlook.fitting[key].classes).copied().collect();
-
-        queue.retain(|(waiter, _)| shape.is_none_or(|shape| waiter.key.1.matches(&shape.labels)));
-        HostDemand { shortages: outlook.short(&queue), wanted_classes }
+        DemandSnapshot { queue, counts: self.queue_snapshot(pool), growth: shape.map(|it| self.growth(pool, it)) }
     }
 
-    /// Returns up to `SAMPLE_SIZE` of a pool's waiting requests, ordered by arrival and priority. If more are waiting,
+    /// Returns the label classes of a managed host's free workers.
+    pub fn free_classes_of(&self, host: &Host) -> ClassSet {
+        let workers = host.agent.iter().flat_map(|agent| self.workers_of(agent));
+        workers.filter(|worker| worker.state.kind() == StateKind::Available).map(|worker| worker.class).collect()
+    }
+
+    /// Returns up to `SAMPLE_SIZE` of a pool's waiting requests, in no particular order. If more are waiting,
     /// each of the pool's queues contributes at most an equal share, taken from its front.
     fn front_of_queues(&self, pool: &PoolId) -> Vec<Wanting> {
         let Some(index) = self.index.pools.get(pool) else { return Vec::new() };
@@ -86,19 +131,10 @@ impl State {
         let fronts = index.wait_queues.iter().flat_map(|((_, count), queue)| {
             queue.waiters.iter().take(per_queue).filter_map(|(_, id)| Some((self.waiters.get(id)?.clone(), *count)))
         });
-        let mut queue: Vec<Wanting> = fronts.collect();
-        queue.sort_by_key(|(waiter, _)| (waiter.rank, waiter.id));
-        queue
+        fronts.collect()
     }
 
-    /// Returns, for each selector and worker name that requests are waiting for, how many matching workers the pool
-    /// could have if it grew to `hosts.max` hosts.
-    fn capacity_at_maximum<'a>(
-        &self,
-        pool: &PoolId,
-        outlook: &'a Outlook,
-        shape: &HostShape,
-    ) -> BTreeMap<&'a WaitKey, u64> {
+    fn growth<'a>(&self, pool: &PoolId, shape: &'a HostShape) -> Growth<'a> {
         let max_hosts = self.pool(pool).map_or(0, |pool| pool.spec.hosts.max);
         let max_managed = u64::from(max_hosts) * u64::from(shape.workers);
 
@@ -107,16 +143,7 @@ impl State {
         for worker in workers.filter(|worker| IN_SERVICE_STATES.contains(&worker.state.kind())) {
             *managed_by_class.entry(worker.class).or_default() += 1;
         }
-
-        let capacities = outlook.fitting.iter().map(|(key @ (name, selector), fitting)| {
-            let mut capacity = count_in_service(&fitting.workers);
-            if name.is_none() && selector.matches(&shape.labels) {
-                let managed: u64 = fitting.classes.iter().filter_map(|class| managed_by_class.get(class)).sum();
-                capacity += max_managed.saturating_sub(managed);
-            }
-            (key, capacity)
-        });
-        capacities.collect()
+        Growth { shape, max_managed, managed_by_class }
     }
 }
 

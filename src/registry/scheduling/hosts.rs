@@ -10,7 +10,7 @@ use crate::model::host::{Host, HostAction, HostState};
 use crate::model::job::EndedJob;
 use crate::model::worker::{Cause, HostHold, MaintenanceReason, StateKind, Worker, WorkerState};
 use crate::needs::{Detail, Need, NeedKind};
-use crate::scheduling::selector::Selector;
+use crate::scheduling::selector::{Labels, Selector};
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
@@ -194,9 +194,14 @@ impl State {
 
     /// Returns the number of hosts that are starting in `pool` and whose workers will match `selector`.
     pub fn starting_hosts(&self, pool: &PoolId, selector: &Selector) -> usize {
+        self.labels_of_starting_hosts(pool).filter(|labels| selector.matches(labels)).count()
+    }
+
+    /// Returns, for each host that is starting in `pool`, the labels that its workers will have.
+    pub(crate) fn labels_of_starting_hosts(&self, pool: &PoolId) -> impl Iterator<Item = &Labels> {
         let expected = self.index.hosts.expected.range((pool.clone(), Arc::from(""))..);
-        let hosts = expected.take_while(|(of, _)| of == pool).filter_map(|id| self.hosts.get(id));
-        hosts.filter(|host| selector.matches(&host.labels)).count()
+        let hosts = expected.take_while(move |(of, _)| of == pool).filter_map(|id| self.hosts.get(id));
+        hosts.map(|host| -> &Labels { &host.labels })
     }
 
     /// Returns the problems with a pool's managed hosts that need an operator's attention.

@@ -1,11 +1,11 @@
 //! Computes the status of the acquire requests in a pool's queue: each request's position, the workers that could serve
 //! it, who is ahead of it and its expected wait.
 //!
-//! A queue may hold many thousands of waiters, so callers copy them and an [`Outlook`], and compute the positions
+//! A queue may hold many thousands of waiters, so callers copy them and a [`QueueSnapshot`], and compute the positions
 //! without holding the state's lock. All results are forecasts that assume no further arrivals. The actual grants are
 //! made in `apply/grants.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::id::{PoolId, WorkerId};
@@ -14,7 +14,7 @@ use crate::model::worker::{StateKind, Worker};
 use crate::scheduling::sharing::index::LeasesByClass;
 use crate::scheduling::sharing::{AppliedLimit, LimitCounterKey, Sharing, Team, TeamJobGroup};
 use crate::scheduling::waiter::{WaitKey, Waiter};
-use crate::store::index::{PoolIndex, WaitQueue};
+use crate::store::index::{ClassSet, PoolIndex, WaitQueue, WorkersByState};
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
@@ -27,7 +27,7 @@ const MIN_LEASES_FOR_ESTIMATE: u64 = 3;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Fitting {
     /// The label classes (groups of workers with identical labels) that the matching workers belong to.
-    pub classes: BTreeSet<u32>,
+    pub(crate) classes: Arc<ClassSet>,
     /// The number of matching workers in each state, in the order of [`StateKind::ALL`].
     pub workers: [u64; 7],
 }
@@ -110,10 +110,33 @@ pub struct Outlook {
     preemption_notice: Millis,
 }
 
+/// The parts of the state that an [`Outlook`] needs. Take it under the state's lock, and call [`Self::outlook`] after
+/// releasing the lock.
+#[derive(Debug, Default)]
+pub struct QueueSnapshot {
+    /// The outlook without its `fitting`.
+    outlook: Outlook,
+    queues: Vec<(WaitKey, Fitting)>,
+    workers: WorkersByState,
+}
+
+impl QueueSnapshot {
+    /// Counts the workers that match each selector.
+    pub fn outlook(mut self) -> Outlook {
+        for (_, fitting) in self.queues.iter_mut().filter(|((name, _), _)| name.is_none()) {
+            fitting.workers = self.workers.count(&fitting.classes);
+        }
+        Outlook { fitting: self.queues.into_iter().collect(), ..self.outlook }
+    }
+}
+
 /// Queued requests, grouped by team, preemptibility and the workers that they ask for. Each entry holds a request's
 /// queue position and a running total of its group's demand. Requests that a pool limit on workers held at once blocks
 /// are left out.
 pub(crate) type Lines<'a> = BTreeMap<(TeamJobGroup, &'a WaitKey), Vec<(usize, WorkerDemand)>>;
+
+/// An entry of [`Lines`], with the workers that match its requests unless those have left the queue since.
+type FittedLine<'a> = (&'a (TeamJobGroup, &'a WaitKey), Option<&'a Fitting>, &'a [(usize, WorkerDemand)]);
 
 /// The total number of workers and the worker time that a group of queued requests needs.
 #[derive(Debug, Clone, Copy, Default)]
@@ -150,16 +173,19 @@ impl State {
     }
 
     /// Returns a snapshot of the counts needed to compute the positions of a pool's queued requests.
-    pub fn outlook(&self, pool: &PoolId) -> Outlook {
+    pub fn queue_snapshot(&self, pool: &PoolId) -> QueueSnapshot {
         let Some((index, row)) = self.index.pools.get(pool).zip(self.pools.get(pool)) else {
-            return Outlook::default();
+            return QueueSnapshot::default();
         };
-        let fitting = index.wait_queues.iter().map(|((key, _), queue)| {
-            let classes = match &key.0 {
-                None => queue.classes.clone(),
-                Some(name) => self.requested_worker(pool, name, queue).map(|worker| worker.class).into_iter().collect(),
+        let queues = index.wait_queues.iter().map(|((key, _), queue)| {
+            let fitting = match &key.0 {
+                None => Fitting { classes: queue.classes.clone(), ..Fitting::default() },
+                Some(name) => Fitting {
+                    classes: Arc::new(self.requested_worker(pool, name, queue).iter().map(|it| it.class).collect()),
+                    workers: self.matching_worker_counts(pool, index, key, queue),
+                },
             };
-            (key.clone(), Fitting { classes, workers: self.matching_worker_counts(pool, index, key, queue) })
+            (key.clone(), fitting)
         });
 
         let measured: Vec<_> = self.usage(pool).filter_map(|(team, usage)| Some((team, usage.usual()?))).collect();
@@ -170,8 +196,8 @@ impl State {
             share.limit_counters_of_waiters().filter_map(|counter| Some((counter.clone(), *share.used.get(counter)?)))
         });
 
-        Outlook {
-            fitting: fitting.collect(),
+        let outlook = Outlook {
+            fitting: BTreeMap::new(),
             sharing: row.spec.placement.sharing.clone(),
             has: share.map(|share| share.has.clone()).unwrap_or_default(),
             used: used.collect(),
@@ -180,7 +206,8 @@ impl State {
             now: self.log_time(),
             max_wait: row.spec.hosts.max_wait,
             preemption_notice: row.spec.lease.ttl,
-        }
+        };
+        QueueSnapshot { outlook, queues: queues.collect(), workers: index.workers.clone() }
     }
 
     /// Counts, by state, the workers that match what the requests in `queue` ask for. `key` holds their label selector
@@ -192,7 +219,7 @@ impl State {
         key: &WaitKey,
         queue: &WaitQueue,
     ) -> [u64; 7] {
-        let Some(name) = &key.0 else { return index.matching_workers_by_state(queue) };
+        let Some(name) = &key.0 else { return index.workers.count(&queue.classes) };
         let mut one = [0; 7];
         if let Some(worker) = self.requested_worker(pool, name, queue) {
             one[worker.state.kind() as usize] = 1;
@@ -203,7 +230,7 @@ impl State {
     /// Returns the worker that a queue asks for by name, if it exists and matches the queue's selector.
     pub(crate) fn requested_worker(&self, pool: &PoolId, name: &Arc<str>, queue: &WaitQueue) -> Option<&Worker> {
         let worker = self.workers.get(&WorkerId { pool: pool.clone(), name: name.clone() })?;
-        queue.classes.contains(&worker.class).then_some(worker)
+        queue.classes.contains(worker.class).then_some(worker)
     }
 }
 
@@ -213,7 +240,7 @@ fn compete_for_workers(one: (&WaitKey, &Fitting), other: (&WaitKey, &Fitting)) -
     match (&one.0.0, &other.0.0) {
         // Two waiters for named workers compete only if they name the same one.
         (Some(name), Some(another)) => name == another,
-        _ => one.0 == other.0 || !one.1.classes.is_disjoint(&other.1.classes),
+        _ => !one.1.classes.is_disjoint(&other.1.classes) || one.0 == other.0,
     }
 }
 
@@ -222,6 +249,7 @@ impl Outlook {
     /// hold all of the pool's waiting requests, sorted by their `rank` (arrival and priority).
     pub fn standings(&self, queue: &[Wanting], positions: impl Iterator<Item = usize>) -> Vec<Standing> {
         let (lines, mut held) = self.group_waiters_by_party(queue);
+        let lines: Vec<_> = lines.iter().map(|(id, line)| (id, self.fitting.get(id.1), line.as_slice())).collect();
         let mut known = BTreeMap::new();
         let standing = |position: usize| {
             let waiter = &queue[position].0;
@@ -275,8 +303,7 @@ impl Outlook {
     /// Returns how many of the workers in `fitting` are leased to `party`, which is either the preemptible or the
     /// non-preemptible jobs of one team.
     pub(crate) fn workers_held(&self, party: &TeamJobGroup, fitting: &Fitting) -> u64 {
-        let leases = self.has.get(party).into_iter().flatten();
-        leases.filter(|(class, _)| fitting.classes.contains(class)).map(|(_, leases)| leases).sum()
+        self.has.get(party).map_or(0, |leases| fitting.classes.sum_of(leases))
     }
 
     /// Returns how many of the workers in `fitting` (those that match a queued request) are running preemptible jobs.
@@ -299,14 +326,14 @@ impl Outlook {
         }
     }
 
-    fn competing_teams<'a>(&'a self, lines: &'a Lines<'_>, key: &WaitKey) -> Vec<CompetingTeam<'a>> {
+    fn competing_teams<'a>(&'a self, lines: &[FittedLine<'a>], key: &WaitKey) -> Vec<CompetingTeam<'a>> {
         let none = Fitting::default();
         let own = (key, self.fitting.get(key).unwrap_or(&none));
-        let rivals = self.fitting.iter().filter(|other| compete_for_workers(own, *other)).map(|(other, _)| other);
-        let rivals: BTreeSet<_> = rivals.chain([key]).collect();
         let mut parties: BTreeMap<_, Vec<_>> = self.has.keys().map(|party| (party, Vec::new())).collect();
-        for ((party, _), line) in lines.iter().filter(|((_, key), _)| rivals.contains(key)) {
-            parties.entry(party).or_default().push(line.as_slice());
+        for &((party, other), fitting, line) in lines {
+            if fitting.map_or_else(|| *other == key, |fitting| compete_for_workers(own, (*other, fitting))) {
+                parties.entry(party).or_default().push(line);
+            }
         }
         let competitor = |(party, lines): (&'a TeamJobGroup, _)| CompetingTeam {
             party,
@@ -453,7 +480,7 @@ mod tests {
         let fits = |classes: &[u32], busy| {
             let mut workers = [0; 7];
             workers[StateKind::Busy as usize] = busy;
-            Fitting { classes: classes.iter().copied().collect(), workers }
+            Fitting { classes: Arc::new(classes.iter().copied().collect()), workers }
         };
         let fitting: BTreeMap<_, _> =
             [(key("arm"), fits(&[1], 1)), (key("gpu"), fits(&[2], 1)), (key(""), fits(&[1, 2], 2))].into();
@@ -473,7 +500,7 @@ mod tests {
     #[test]
     fn waiter_for_named_worker_is_behind_all_that_match_it() {
         let named = |name: &str| (Some(Arc::from(name)), Arc::new(Selector::default()));
-        let fits = || Fitting { classes: [1].into(), ..Fitting::default() };
+        let fits = || Fitting { classes: Arc::new(ClassSet::from_iter([1])), ..Fitting::default() };
         let keys = [named("w1"), named("w2"), key(""), named("w1")];
         let fitting: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), fits())).collect();
         let queue: Vec<_> = (1..).zip(keys).map(|(number, key)| Waiter { key, ..waiter(number, "", 0) }).collect();

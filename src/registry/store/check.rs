@@ -58,7 +58,6 @@ impl State {
         self.check_pools()?;
         self.check_hosts()?;
         self.check_sharing()?;
-        self.check_selector_cache()?;
         self.check_returns()?;
         self.check_waiters()?;
         self.check_job_keys()?;
@@ -180,6 +179,11 @@ impl State {
                 ensure(class.members > 0, || format!("pool {id}: class {number} has no worker"))?;
             }
             for (key, queue) in &index.wait_queues {
+                let scanned = index.classes.iter().filter(|(_, class)| key.0.1.matches(&class.labels));
+                ensure(queue.classes.iter().eq(scanned.map(|(number, _)| *number)), || {
+                    format!("pool {id}: the queue for {} lists the wrong classes", key.0.1)
+                })?;
+
                 let first = queue.waiters.first().ok_or_else(|| format!("pool {id}: a wait queue is empty"))?;
                 let waits =
                     self.index.shares.contains_key(id) || self.free_workers_for_waiter(id, key, *first).is_none();
@@ -194,24 +198,6 @@ impl State {
             let used = self.index.pools.get(pool).is_some_and(|index| index.frozen.contains_key(generation));
             let old = self.pools.get(pool).is_some_and(|pool| pool.generation > *generation);
             ensure(used && old, || format!("pool {pool}: settings {generation} are stored but used by no run"))?;
-        }
-        Ok(())
-    }
-
-    /// Checks that the cached selector matches equal freshly computed ones. Otherwise a restarted replica would choose
-    /// different workers.
-    fn check_selector_cache(&self) -> CheckResult {
-        for (pool, selector_cache) in &self.selector_cache {
-            let index = self
-                .index
-                .pools
-                .get(pool)
-                .ok_or_else(|| format!("selector matches are cached for unknown pool {pool}"))?;
-            for (selector, classes) in selector_cache {
-                let fit = index.classes.iter().filter(|(_, class)| selector.matches(&class.labels));
-                let right = fit.map(|(number, _)| number).eq(classes.iter());
-                ensure(right, || format!("pool {pool}: {selector} does not match the cached classes {classes:?}"))?;
-            }
         }
         Ok(())
     }

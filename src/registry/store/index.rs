@@ -7,7 +7,9 @@
 //!
 //! * The indexes always equal those rebuilt from the tables, which `State::check` verifies.
 
+mod class_set;
 mod keys;
+mod labels;
 mod pool;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +26,9 @@ use crate::store::hosts::HostIndex;
 use crate::store::job_ids::LiveJobIds;
 use crate::time::LogTime;
 
+pub use class_set::ClassSet;
 pub(crate) use keys::{WorkerIndexKeys, deadline};
-pub(crate) use pool::{PoolIndex, WaitQueue};
+pub(crate) use pool::{PoolIndex, WaitQueue, WorkersByState};
 
 /// A deadline that does not belong to a worker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -169,6 +172,7 @@ impl Index {
             }
             let heads = pool.classes.iter().filter_map(|(number, class)| Some((class.free.first()?.clone(), *number)));
             pool.best_free = heads.collect();
+            pool.index_class_counts();
         }
 
         extended.into_iter().for_each(|worker| self.add_worker_details(worker));
@@ -214,18 +218,9 @@ impl Index {
         pool.waiting += 1;
         *pool.waiting_by_team.entry(waiter.job_labels.get(TEAM_LABEL).cloned()).or_default() += 1;
 
-        let PoolIndex { wait_queues, classes, .. } = pool;
-        let key: QueueKey = (waiter.key.clone(), count);
-        let queue = wait_queues.entry(key.clone()).or_insert_with(|| {
-            let (name, selector) = &waiter.key;
-            let fitting = classes.iter_mut().filter(|(_, class)| selector.matches(&class.labels));
-            let numbers = fitting.map(|(number, class)| {
-                if name.is_none() {
-                    class.wait_keys.insert(key.clone());
-                }
-                *number
-            });
-            WaitQueue { classes: numbers.collect(), waiters: BTreeSet::new() }
+        let queue = pool.wait_queues.entry((waiter.key.clone(), count)).or_insert_with(|| WaitQueue {
+            classes: Arc::new(pool.labels.matching(&waiter.key.1).into_owned()),
+            waiters: BTreeSet::new(),
         });
         queue.waiters.insert((waiter.rank, waiter.id));
     }
@@ -243,13 +238,8 @@ impl Index {
         let key: QueueKey = (waiter.key.clone(), count);
         let queue = pool.wait_queues.get_mut(&key).expect("every waiter has a queue");
         queue.waiters.remove(&(waiter.rank, waiter.id));
-        if !queue.waiters.is_empty() {
-            return;
-        }
-        let queue = pool.wait_queues.remove(&key).expect("the entry was just found in this collection");
-        for number in queue.classes {
-            let class = pool.classes.get_mut(&number).expect("a queue lists only classes that exist");
-            class.wait_keys.remove(&key);
+        if queue.waiters.is_empty() {
+            pool.wait_queues.remove(&key);
         }
     }
 }

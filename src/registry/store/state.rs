@@ -19,7 +19,7 @@ mod pools;
 mod requests;
 mod workers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::id::{AccountId, AgentId, ClientId, PoolId, Revision, SecretHash, Token, WaiterId, WorkerId};
@@ -39,7 +39,7 @@ use crate::model::statistics::Statistics;
 use crate::model::worker::Worker;
 use crate::scheduling::affinity::CacheId;
 use crate::scheduling::cache_resets::CacheResets;
-use crate::scheduling::selector::{Labels, Selector};
+use crate::scheduling::selector::Labels;
 use crate::scheduling::sharing::Team;
 use crate::scheduling::sharing::usage::Usage;
 use crate::scheduling::waiter::Waiter;
@@ -133,9 +133,6 @@ pub struct State {
     pub(crate) pools_to_serve: BTreeSet<PoolId>,
     pub(crate) cold: HistoryRows,
     pub(crate) index: Index,
-    /// A cache of the label classes (groups of workers with identical labels) that match each selector, by pool. It
-    /// never affects results.
-    pub(crate) selector_cache: BTreeMap<PoolId, BTreeMap<Selector, Arc<[u32]>>>,
     pub(crate) revision: Revision,
     /// The sum of all row hashes as of the last update of the state digest.
     pub(crate) sum: u128,
@@ -215,7 +212,6 @@ impl Default for State {
             pools_to_serve: BTreeSet::new(),
             cold: HistoryRows::default(),
             index: Index::default(),
-            selector_cache: BTreeMap::new(),
             revision: Revision(0),
             sum: 0,
             pending: Changes::default(),

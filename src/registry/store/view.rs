@@ -313,13 +313,18 @@ impl State {
             return counts;
         }
         let Some(index) = self.index.pools.get(pool) else { return counts };
-        if selector.requirements.is_empty() {
-            return index.counts;
-        }
-        for class in index.classes.values().filter(|class| selector.matches(&class.labels)) {
-            counts.iter_mut().zip(class.counts).for_each(|(sum, count)| *sum += count);
-        }
-        counts
+        index.workers.count(&index.labels.matching(selector))
+    }
+
+    /// Returns `true` if applying `frame` is sure to take no more than a few milliseconds.
+    ///
+    /// Even a small command may have to choose among all label classes and wait queues of its pool, so the result also
+    /// depends on the size of the cluster.
+    pub fn applies_quickly(&self, frame: &crate::Frame) -> bool {
+        const MAX_QUICK_STEPS: usize = 100_000;
+        let queues = self.waiters.len().min(crate::limits::WAITING_SELECTORS_PER_POOL_MAX);
+        let steps = frame.requests.len() * (1 + self.classes.len()) * (1 + queues);
+        steps <= MAX_QUICK_STEPS && frame.requests.iter().all(|request| request.command.is_small())
     }
 
     /// Returns `true` if a request for several workers is waiting in the pool. Free workers may be reserved for it.

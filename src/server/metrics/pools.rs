@@ -185,23 +185,35 @@ impl PoolMetrics {
         self.team_seconds.clear();
         self.made_way.clear();
 
-        node.read(|state| {
+        let pools: Vec<_> = node.read(|state| {
             self.track_pools(state);
             self.events.set(saturating_i64(state.events_count()));
             self.outcomes.set(i64::try_from(state.outcomes_count()).unwrap_or(i64::MAX));
-            for pool in state.pools() {
-                let name = PoolLabel { pool: pool.id.to_string() };
+            state.pools().map(|pool| pool.id.clone()).collect()
+        });
+
+        // Lock the state separately for each pool, so that entries can be applied in between.
+        for id in pools {
+            let name = PoolLabel { pool: id.to_string() };
+            let demand = node.read(|state| {
+                let pool = state.pool(&id)?;
                 self.refresh_statistics(state, pool, &name, is_current);
                 self.refresh_teams(state, pool, &name, is_current);
-
-                if is_current && let Some(verdict) = pool_verdict(state, &pool.id, node.log_time(state), accepts_leases)
-                {
-                    self.refresh_verdict_gauges(&verdict, &name);
-                    self.refresh_worker_gauges(state, pool, &name);
-                    self.refresh_host_gauges(state, pool, &name, &verdict);
+                if !is_current {
+                    return None;
                 }
+
+                let verdict = pool_verdict(state, &id, node.log_time(state), accepts_leases)?;
+                self.refresh_verdict_gauges(&verdict, &name);
+                self.refresh_worker_gauges(state, pool, &name);
+                self.refresh_host_gauges(state, pool, &name, &verdict);
+                Some(state.demand_snapshot(&id, None))
+            });
+            if let Some(demand) = demand {
+                let missing = demand.estimate().missing_workers();
+                self.shortage.get_or_create_owned(&name).set(saturating_i64(missing));
             }
-        });
+        }
     }
 
     fn refresh_statistics(&self, state: &State, pool: &Pool, name: &PoolLabel, with_gauges: bool) {
@@ -236,8 +248,6 @@ impl PoolMetrics {
     }
 
     fn refresh_host_gauges(&self, state: &State, pool: &Pool, name: &PoolLabel, verdict: &PoolVerdict) {
-        let missing = state.shortages(&pool.id).iter().map(|(_, workers)| workers).sum();
-        self.shortage.get_or_create_owned(name).set(saturating_i64(missing));
         if pool.spec.hosts.max == 0 && state.hosts_of(&pool.id).next().is_none() {
             return;
         }

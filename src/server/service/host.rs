@@ -9,7 +9,7 @@ use remuda_registry::account::Role;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{Outcome, PoolId, Request as Proposal};
 use remuda_wire::convert::Violations;
-use remuda_wire::convert::host::{HostRequest, host_shape_from_proto, list_hosts_for_shape};
+use remuda_wire::convert::host::{HostListing, HostRequest, host_shape_from_proto};
 use remuda_wire::{name, reasons, v1};
 
 use super::call::calls;
@@ -46,12 +46,12 @@ impl HostService {
         let point = self.replica.prepare_read(About::Pool(&pool), request.read.as_ref(), deadline).await?;
         let _turn = self.replica.access.read_turn().await;
         let node = &self.replica.node;
-        let (response, unreachable, revision) = node.read(|state| {
+        let (listing, unreachable, revision) = node.read(|state| {
             let now = node.log_time(state);
             let unreachable = self.replica.unreachable_agents.needs(state, now, |of| *of == pool);
-            (list_hosts_for_shape(state, &pool, shape.as_ref(), now), unreachable, state.revision())
+            (HostListing::read(state, &pool, shape.as_ref(), now), unreachable, state.revision())
         });
-        let mut response = response.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?;
+        let mut response = listing.ok_or_else(|| Refusal::PoolNotFound { pool: pool.clone() })?.finish();
 
         let mut errors: BTreeMap<_, _> = unreachable.into_iter().map(|need| (need.subject, need.detail)).collect();
         for host in &mut response.hosts {

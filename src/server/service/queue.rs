@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use remuda_registry::capacity::IdleHostSearch;
 use remuda_registry::queue::Wanting;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{PoolId, State};
@@ -147,7 +148,7 @@ fn fill_page(
             continue;
         }
 
-        let outlook = replica.node.read(|state| state.outlook(&queue[0].0.pool));
+        let outlook = replica.node.read(|state| state.queue_snapshot(&queue[0].0.pool)).outlook();
         for (at, status) in positions.iter().zip(outlook.standings(queue, positions.iter().copied())) {
             let (waiter, count) = &queue[*at];
             let fits = outlook.fitting.get(&waiter.key);
@@ -167,14 +168,20 @@ pub(super) async fn add_capacity_stats(replica: &Replica, pool: &PoolId, stats: 
     let _turn = replica.access.read_turn().await;
     let queue = copy_queues(replica, &Parent::Pool(pool.clone())).await.waiting;
     let node = &replica.node;
-    let (outlook, mut teams, hosts, now) =
-        node.read(|state| (state.outlook(pool), state.teams_of(pool), state.idle_hosts(pool), node.log_time(state)));
+    let (snapshot, mut teams, now, classes) = node.read(|state| {
+        let classes = state.pool_counts(pool).unwrap_or_default().classes;
+        (state.queue_snapshot(pool), state.teams_of(pool), node.log_time(state), classes as usize)
+    });
 
-    process_queue(replica, queue.len(), || {
+    process_queue(replica, queue.len() + classes, || {
+        let outlook = snapshot.outlook();
         outlook.count_waiting(&queue, &mut teams);
         stats.teams = team_stats_to_proto(teams, now);
         stats.shortages = outlook.short(&outlook.within_limits(&queue)).into_iter().map(shortage_to_proto).collect();
+
+        let mut idle_hosts = IdleHostSearch::new(pool, &outlook);
+        while node.read(|state| idle_hosts.step(state)) {}
+        stats.idle_hosts = idle_hosts_to_proto(idle_hosts.finish(), now);
     })
     .await;
-    stats.idle_hosts = idle_hosts_to_proto(hosts, now);
 }

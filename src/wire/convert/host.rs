@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use remuda_registry::host::{Host, HostAction, HostRules, HostState};
-use remuda_registry::{Command, HostDemand, HostShape, LogTime, PoolId, SecretHash, State};
+use remuda_registry::{ClassSet, Command, DemandSnapshot, HostShape, LogTime, PoolId, SecretHash, State};
 
 use super::account::{INVALID_HASH_MESSAGE, parse_token_hash};
 use super::pool::{set_duration, worker_counts_to_proto};
@@ -149,33 +149,47 @@ pub fn host_shape_from_proto(violations: &mut Violations, request: &v1::ListHost
     (workers > 0).then_some(HostShape { workers, labels })
 }
 
-/// Builds the response to `ListHosts`, without its header. Returns `None` if the pool does not exist.
-pub fn list_hosts(state: &State, pool: &PoolId, now: LogTime) -> Option<v1::ListHostsResponse> {
-    list_hosts_for_shape(state, pool, None, now)
+/// A response to `ListHosts` that still lacks the pool's demand, which is estimated without the state's lock.
+pub struct HostListing<'a> {
+    response: v1::ListHostsResponse,
+    /// The label classes of the free workers on each host in the response.
+    free_classes: Vec<ClassSet>,
+    demand: DemandSnapshot<'a>,
 }
 
-/// Builds the response to `ListHosts` like [`list_hosts`], but takes into account which hosts the caller can create
-/// when computing the demand for more. `shape` gives the number of workers and the labels of such a host.
-pub fn list_hosts_for_shape(
-    state: &State,
-    pool: &PoolId,
-    shape: Option<&HostShape>,
-    now: LogTime,
-) -> Option<v1::ListHostsResponse> {
-    let demand = state.host_demand(pool, shape);
-    let settings = host_rules_to_proto(&state.pool(pool)?.spec.hosts);
-    Some(v1::ListHostsResponse {
-        header: None,
-        hosts: state.hosts_of(pool).map(|(name, host)| host_to_proto(state, name, host, &demand, now)).collect(),
-        fleet: Some(fleet_to_proto(state, pool, now)),
-        settings: Some(settings),
-        workers: Some(worker_counts_to_proto(state.pool_counts(pool)?.by_state.map(saturating_u32))),
-        shortages: demand.shortages.into_iter().map(shortage_to_proto).collect(),
-        outage: state.pool_outage(pool).is_some(),
-    })
+impl<'a> HostListing<'a> {
+    /// Reads a pool's hosts, or returns `None` if the pool does not exist. If the caller can create hosts, `shape`
+    /// gives the number of workers and the labels of such a host.
+    pub fn read(state: &State, pool: &PoolId, shape: Option<&'a HostShape>, now: LogTime) -> Option<Self> {
+        let settings = host_rules_to_proto(&state.pool(pool)?.spec.hosts);
+        let hosts = state.hosts_of(pool);
+        let (hosts, free_classes) =
+            hosts.map(|(name, host)| (host_to_proto(state, name, host, now), state.free_classes_of(host))).unzip();
+
+        let response = v1::ListHostsResponse {
+            header: None,
+            hosts,
+            fleet: Some(fleet_to_proto(state, pool, now)),
+            settings: Some(settings),
+            workers: Some(worker_counts_to_proto(state.pool_counts(pool)?.by_state.map(saturating_u32))),
+            shortages: Vec::new(),
+            outage: state.pool_outage(pool).is_some(),
+        };
+        Some(Self { response, free_classes, demand: state.demand_snapshot(pool, shape) })
+    }
+
+    /// Returns the response without its header.
+    pub fn finish(mut self) -> v1::ListHostsResponse {
+        let demand = self.demand.estimate();
+        for (host, free_classes) in self.response.hosts.iter_mut().zip(&self.free_classes) {
+            host.idle_for.take_if(|_| demand.wants(free_classes));
+        }
+        self.response.shortages = demand.shortages.into_iter().map(shortage_to_proto).collect();
+        self.response
+    }
 }
 
-fn host_to_proto(state: &State, name: &str, host: &Host, demand: &HostDemand, now: LogTime) -> v1::Host {
+fn host_to_proto(state: &State, name: &str, host: &Host, now: LogTime) -> v1::Host {
     let usage = state.host_usage(host);
     let age = |at: LogTime| duration(now.since(at));
     let time_left = |end: LogTime| (end > now).then(|| duration(end.since(now)));
@@ -194,7 +208,7 @@ fn host_to_proto(state: &State, name: &str, host: &Host, demand: &HostDemand, no
         workers: Some(worker_counts_to_proto(usage.workers)),
         agent: host.agent.as_ref().map(ToString::to_string).unwrap_or_default(),
         reason: host.reason.to_string(),
-        idle_for: usage.idle_since.filter(|_| !demand.wants(state, host)).map(age),
+        idle_for: usage.idle_since.map(age),
         silent_for: host.silent_since.map(age),
         held: usage.is_held,
         worn_out: usage.is_worn_out,

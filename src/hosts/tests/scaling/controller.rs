@@ -6,7 +6,7 @@ use remuda_harness::rng::Rng;
 use remuda_hosts::{Action, Listing, Machine, Reconciler};
 use remuda_registry::host::HostAction;
 use remuda_registry::{HostShape, Refusal, SecretHash};
-use remuda_wire::convert::host::list_hosts_for_shape;
+use remuda_wire::convert::host::HostListing;
 use remuda_wire::v1::{DrainHostRequest, ListHostsResponse};
 
 use crate::agents::worker_labels;
@@ -92,7 +92,7 @@ impl<'a> Controller<'a> {
     }
 
     fn read_hosts(&self, cluster: &Cluster) -> ListHostsResponse {
-        list_hosts_for_shape(&cluster.state, &cluster.pool, Some(&self.shape), cluster.state.log_time()).unwrap()
+        HostListing::read(&cluster.state, &cluster.pool, Some(&self.shape), cluster.state.log_time()).unwrap().finish()
     }
 
     fn perform(&mut self, action: Action, cluster: &mut Cluster, cloud: &mut Cloud) -> Result<(), Refusal> {

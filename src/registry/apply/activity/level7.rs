@@ -26,11 +26,11 @@ impl Entry<'_> {
         let Some(activity) = self.state.activity.get(&id.pool) else { return };
         let ends_shortage = activity.turned_away.as_ref().is_some_and(|series| {
             let worker = self.state.workers.get(id).expect("the caller has found the worker");
-            let classes = &self.state.index.pools[&id.pool].classes;
-            let class = &classes[&worker.class];
+            let index = &self.state.index.pools[&id.pool];
+            let class = &index.classes[&worker.class];
             // An empty pool also counts jobs whose selectors turn out to match no worker.
-            let is_unsatisfiable = || !classes.values().any(|class| series.selector.matches(&class.labels));
-            class.wait_keys.is_empty()
+            let is_unsatisfiable = || index.labels.matching(&series.selector).is_empty();
+            index.queues_for_class(worker.class).next().is_none()
                 && (series.selector.matches(&class.labels) || (worker.uses == 0 && is_unsatisfiable()))
         });
 

@@ -98,7 +98,7 @@ impl Group {
     }
 
     fn missing_workers(&self) -> u64 {
-        self.state.shortages(&"ci".into()).iter().map(|(_, workers)| workers).sum()
+        self.state.demand_snapshot(&"ci".into(), None).estimate().missing_workers()
     }
 }
 

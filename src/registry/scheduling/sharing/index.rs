@@ -353,8 +353,12 @@ impl FairShareIndex {
     /// Chooses up to `count` workers whose jobs can be preempted for the requests in `queue`, and returns their names.
     /// Prefers leases that a drain is already ending, and then the newest leases.
     pub(crate) fn preemption_victims(&self, queue: &WaitQueue, count: usize) -> Vec<&Arc<str>> {
-        let fitting = self.yielding.iter().filter(|(class, _)| queue.classes.contains(class));
-        let mut leases: Vec<_> = fitting.flat_map(|(_, leases)| leases.iter().rev().take(count)).collect();
+        let fitting: Vec<_> = if queue.classes.len() < self.yielding.len() {
+            queue.classes.iter().filter_map(|class| self.yielding.get(&class)).collect()
+        } else {
+            self.yielding.iter().filter(|(class, _)| queue.classes.contains(**class)).map(|(_, it)| it).collect()
+        };
+        let mut leases: Vec<_> = fitting.into_iter().flat_map(|leases| leases.iter().rev().take(count)).collect();
         leases.sort_unstable_by(|one, other| other.cmp(one));
         leases.into_iter().take(count).map(|(_, name)| name).collect()
     }
@@ -369,7 +373,7 @@ fn queues_of<'a>(
 
 fn workers_held(leases: Option<&LeasesByClass>, pool: &PoolIndex, scope: &WorkerScope) -> u64 {
     let Some((leases, selector)) = leases.zip(scope.as_ref()) else { return 0 };
-    leases.iter().filter(|(class, _)| selector.matches(&pool.classes[*class].labels)).map(|(_, count)| count).sum()
+    pool.labels.matching(selector).sum_of(leases)
 }
 
 /// Adds `delta` to a count, and removes the entry if it reaches zero.

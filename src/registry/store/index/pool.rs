@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::class_set::{ClassSet, CountsByClass};
 use super::keys::{FailureIndexKeys, WorkerIndexKeys};
+use super::labels::LabelIndex;
 use crate::id::WorkerId;
 use crate::limits;
 use crate::model::failure_policy::{Culprit, breaker_time_slot};
 use crate::model::worker::{MaintenanceReason, Offer, StateKind};
 use crate::needs::{Impediment, OutOfServiceReason};
 use crate::scheduling::affinity::FreeWorkersByCache;
-use crate::scheduling::queue::count_in_service;
+use crate::scheduling::queue::{IN_SERVICE_STATES, count_in_service};
 use crate::scheduling::selector::Labels;
 use crate::scheduling::waiter::{Place, QueueKey};
 use crate::time::LogTime;
@@ -22,6 +24,10 @@ pub(crate) struct PoolIndex {
     pub(crate) counts: [u64; 7],
     pub(crate) class_by_labels: BTreeMap<Arc<Labels>, u32>,
     pub(crate) classes: BTreeMap<u32, ClassIndex>,
+    pub(crate) labels: LabelIndex,
+    pub(crate) workers: WorkersByState,
+    /// The label classes that have a free worker.
+    pub(crate) free_classes: ClassSet,
     /// The free worker that would be chosen first in each label class (a group of workers with identical labels). The
     /// map goes from the worker's sort key and name to its class number, so the most preferred worker comes first.
     pub(crate) best_free: BTreeMap<(Offer, Arc<str>), u32>,
@@ -68,16 +74,34 @@ pub(crate) struct ClassIndex {
     pub(crate) counts: [u64; 7],
     /// The Available workers, in the order in which they are chosen.
     pub(crate) free: BTreeSet<(Offer, Arc<str>)>,
-    /// The wait queues whose selector matches this class's labels, excluding those for a named worker.
-    pub(crate) wait_keys: BTreeSet<QueueKey>,
 }
 
 /// A queue of waiters that have the same selector, worker name and worker count.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct WaitQueue {
-    /// The label classes that match the queue's selector.
-    pub(crate) classes: BTreeSet<u32>,
+    /// The label classes that match the queue's selector. Snapshots of the queue share the set.
+    pub(crate) classes: Arc<ClassSet>,
     pub(crate) waiters: BTreeSet<Place>,
+}
+
+/// The number of each label class's workers in each state, in the order of [`StateKind::ALL`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct WorkersByState([CountsByClass; 7]);
+
+impl WorkersByState {
+    /// Returns the number of workers in each state that belong to `classes`.
+    pub(crate) fn count(&self, classes: &ClassSet) -> [u64; 7] {
+        self.0.each_ref().map(|counts| counts.sum(classes))
+    }
+
+    /// Returns `true` if at least `count` workers of `classes` are free, leased or being cleaned.
+    pub(crate) fn has_in_service(&self, classes: &ClassSet, count: u64) -> bool {
+        let mut found = 0;
+        IN_SERVICE_STATES.into_iter().any(|kind| {
+            found += self.0[kind as usize].sum(classes);
+            found >= count
+        })
+    }
 }
 
 impl PoolIndex {
@@ -86,7 +110,9 @@ impl PoolIndex {
         self.counts[keys.kind as usize] -= 1;
         let class = self.classes.get_mut(&keys.class).expect("every worker belongs to a label class");
         class.members -= 1;
-        class.counts[keys.kind as usize] -= 1;
+        let count = &mut class.counts[keys.kind as usize];
+        self.workers.0[keys.kind as usize].change(keys.class, *count, *count - 1);
+        *count -= 1;
 
         if let Some(offer) = keys.offer {
             let entry = (offer, id.name.clone());
@@ -95,6 +121,9 @@ impl PoolIndex {
             if was_best {
                 self.best_free.remove(&entry);
                 self.best_free.extend(class.free.first().map(|next| (next.clone(), keys.class)));
+            }
+            if class.free.is_empty() {
+                self.free_classes.remove(keys.class);
             }
         }
 
@@ -162,7 +191,10 @@ impl PoolIndex {
     pub(super) fn add(&mut self, id: &WorkerId, keys: &WorkerIndexKeys) {
         let class = self.classes.get_mut(&keys.class).expect("every worker belongs to a label class");
         class.members += 1;
-        class.counts[keys.kind as usize] += 1;
+        let count = &mut class.counts[keys.kind as usize];
+        self.workers.0[keys.kind as usize].change(keys.class, *count, *count + 1);
+        *count += 1;
+
         if let Some(offer) = keys.offer {
             let entry = (offer, id.name.clone());
             let best = class.free.first();
@@ -173,11 +205,22 @@ impl PoolIndex {
                 self.best_free.insert(entry.clone(), keys.class);
             }
             class.free.insert(entry);
+            self.free_classes.insert(keys.class);
         }
         if let Some(at) = keys.idle {
             self.idle.insert((at, id.clone()));
         }
         self.add_to_counters(id, keys);
+    }
+
+    /// Fills the empty `workers` and `free_classes` from the classes, after those were built in bulk.
+    pub(super) fn index_class_counts(&mut self) {
+        for (number, class) in &self.classes {
+            self.workers.0.iter_mut().zip(class.counts).for_each(|(counts, count)| counts.change(*number, 0, count));
+            if !class.free.is_empty() {
+                self.free_classes.insert(*number);
+            }
+        }
     }
 
     /// Adds a worker with these keys to the pool's counters and failure indexes.
@@ -244,72 +287,51 @@ impl PoolIndex {
 
     pub(crate) fn add_class(&mut self, number: u32, labels: &Arc<Labels>) {
         self.class_by_labels.insert(labels.clone(), number);
-        let mut class = ClassIndex { labels: labels.clone(), ..ClassIndex::default() };
-        for (key, queue) in &mut self.wait_queues {
-            let ((name, selector), _) = key;
+        self.labels.add(number, labels);
+        for (((_, selector), _), queue) in &mut self.wait_queues {
             if selector.matches(labels) {
-                queue.classes.insert(number);
-                if name.is_none() {
-                    class.wait_keys.insert(key.clone());
-                }
+                Arc::make_mut(&mut queue.classes).insert(number);
             }
         }
-        self.classes.insert(number, class);
+        self.classes.insert(number, ClassIndex { labels: labels.clone(), ..ClassIndex::default() });
     }
 
     pub(crate) fn remove_class(&mut self, number: u32) {
         let class = self.classes.remove(&number).expect("only classes that exist are removed");
         self.class_by_labels.remove(&class.labels);
-        for queue in self.wait_queues.values_mut() {
-            queue.classes.remove(&number);
+        self.labels.remove(number, &class.labels);
+        for queue in self.wait_queues.values_mut().filter(|queue| queue.classes.contains(number)) {
+            Arc::make_mut(&mut queue.classes).remove(number);
         }
     }
 
-    /// Returns the label classes (groups of workers with identical labels) that match a queue and have a free worker,
-    /// in no particular order.
-    pub(crate) fn classes_with_free_workers(&self, queue: &WaitQueue) -> Vec<u32> {
-        if self.best_free.len() < queue.classes.len() {
-            self.best_free.values().copied().filter(|class| queue.classes.contains(class)).collect()
-        } else {
-            queue.classes.iter().copied().filter(|class| !self.classes[class].free.is_empty()).collect()
-        }
+    /// Returns the queues that do not ask for a worker by name.
+    pub(crate) fn unnamed_queues(&self) -> impl Iterator<Item = (&QueueKey, &WaitQueue)> {
+        self.wait_queues.iter().take_while(|(((name, _), _), _)| name.is_none())
     }
 
-    /// Returns the number of workers in each state that match a queue.
-    pub(crate) fn matching_workers_by_state(&self, queue: &WaitQueue) -> [u64; 7] {
-        let mut sums = [0; 7];
-        for class in queue.classes.iter().filter_map(|number| self.classes.get(number)) {
-            sums.iter_mut().zip(class.counts).for_each(|(sum, count)| *sum += count);
-        }
-        sums
+    /// Returns the queues that accept any worker of a label class.
+    pub(crate) fn queues_for_class(&self, class: u32) -> impl Iterator<Item = (&QueueKey, &WaitQueue)> {
+        self.unnamed_queues().filter(move |(_, queue)| queue.classes.contains(class))
     }
 
     /// Returns the position of the request at the front of queue `key`, for which free workers are reserved. Returns
     /// `None` if it wants several workers and too few are free, leased or being cleaned. Reserving those would only
     /// block other requests.
     pub(crate) fn first_in_turn(&self, key: &QueueKey) -> Option<Place> {
-        let queue = self.wait_queues.get(key)?;
-        let count = u64::from(key.1);
-        queue.waiters.first().copied().filter(|_| count == 1 || self.has_workers_in_service(queue, count))
+        self.first_in_queue(self.wait_queues.get_key_value(key)?)
     }
 
-    /// Returns `true` if each request in queue `key` wants several workers, and the pool has exactly one too few.
+    /// Like [`Self::first_in_turn`], for a queue that the caller has already found.
+    pub(crate) fn first_in_queue(&self, ((_, count), queue): (&QueueKey, &WaitQueue)) -> Option<Place> {
+        let is_satisfiable = *count == 1 || self.workers.has_in_service(&queue.classes, u64::from(*count));
+        queue.waiters.first().copied().filter(|_| is_satisfiable)
+    }
+
+    /// Returns `true` if each request in a queue wants several workers, and the pool has exactly one too few.
     /// Matching workers count if they are free, leased or being cleaned.
-    pub(crate) fn is_one_worker_short(&self, key: &QueueKey) -> bool {
-        let queue = self.wait_queues.get(key);
-        let count = u64::from(key.1);
-        queue.is_some_and(|queue| {
-            count > 1 && !self.has_workers_in_service(queue, count) && self.has_workers_in_service(queue, count - 1)
-        })
-    }
-
-    /// Returns `true` if at least `count` of the workers that match a queue are free, leased or being cleaned.
-    fn has_workers_in_service(&self, queue: &WaitQueue, count: u64) -> bool {
-        let mut found = 0;
-        queue.classes.iter().filter_map(|number| self.classes.get(number)).any(|class| {
-            found += count_in_service(&class.counts);
-            found >= count
-        })
+    pub(crate) fn is_one_worker_short(&self, ((_, count), queue): (&QueueKey, &WaitQueue)) -> bool {
+        *count > 1 && count_in_service(&self.workers.count(&queue.classes)) + 1 == u64::from(*count)
     }
 
     /// Returns the queues that wait for the worker with this name.

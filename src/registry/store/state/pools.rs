@@ -40,7 +40,6 @@ impl State {
         self.cache_resets.remove(id);
         self.index.shares.remove(id);
         self.forget_usage(id);
-        self.selector_cache.remove(id);
         let index = self.index.pools.remove(id).expect("every pool has an index");
         let empty = index.classes.is_empty() && index.wait_queues.is_empty() && index.job_keys == 0;
         assert!(empty, "a pool is removed when it is empty");

@@ -6,7 +6,7 @@ use super::State;
 use crate::id::{AgentId, PoolId, WorkerId};
 use crate::limits;
 use crate::model::worker::Worker;
-use crate::scheduling::selector::{Labels, Selector};
+use crate::scheduling::selector::Labels;
 use crate::scheduling::sharing::LeaseSharingFields;
 use crate::store::index::{WorkerIndexKeys, deadline};
 use crate::time::LogTime;
@@ -130,31 +130,11 @@ impl State {
         let labels = Arc::new(labels.clone());
         index.add_class(number, &labels);
         self.classes.put((pool.clone(), number), labels);
-        self.selector_cache.remove(pool);
         number
     }
 
     fn remove_class(&mut self, pool: &PoolId, number: u32) {
         self.index.pools.get_mut(pool).expect("a class has a pool").remove_class(number);
         self.classes.remove(&(pool.clone(), number));
-        self.selector_cache.remove(pool);
-    }
-
-    /// Returns the label classes (groups of workers with identical labels) that match a selector, in ascending
-    /// order. The result is cached until the pool's classes change.
-    pub(crate) fn matching_classes(&mut self, pool: &PoolId, selector: &Selector) -> Arc<[u32]> {
-        if let Some(classes) = self.selector_cache.get(pool).and_then(|selector_cache| selector_cache.get(selector)) {
-            return classes.clone();
-        }
-        let index = self.index.pools.get(pool).expect("the caller has found the pool");
-        let fits = index.classes.iter().filter(|(_, class)| selector.matches(&class.labels));
-        let classes: Arc<[u32]> = fits.map(|(number, _)| *number).collect();
-        let selector_cache = self.selector_cache.entry(pool.clone()).or_default();
-        let cached: usize = selector_cache.values().map(|classes| classes.len()).sum();
-        if selector_cache.len() >= limits::SELECTOR_CACHE_MAX || cached >= limits::SELECTOR_CACHE_CLASSES_MAX {
-            selector_cache.clear();
-        }
-        selector_cache.insert(selector.clone(), classes.clone());
-        classes
     }
 }

@@ -364,11 +364,14 @@ fn stats_report_missing_workers_and_idle_hosts() {
     add(&mut farm, 12, &Job::of("web", 0, 10 * MIN).on(&["std"]));
     add(&mut farm, 6, &Job::of("web", 0, 10 * MIN).on(&["arm"]));
     farm.run_until(12 * MIN);
-    let outlook = farm.state.outlook(&pool());
+    let outlook = farm.state.queue_snapshot(&pool()).outlook();
     let queue = farm.queue();
     let short: Vec<_> = outlook.short(&queue).iter().map(|(selector, workers)| (selector.typed(), *workers)).collect();
     assert_eq!(short, [("kind=arm".to_owned(), 3), ("kind=std".to_owned(), 6)]);
-    let idle: Vec<_> = farm.state.idle_hosts(&pool()).iter().map(|it| (it.host.to_string(), it.workers)).collect();
+    let id = pool();
+    let mut search = remuda_registry::capacity::IdleHostSearch::new(&id, &outlook);
+    while search.step(&farm.state) {}
+    let idle: Vec<_> = search.finish().iter().map(|it| (it.host.to_string(), it.workers)).collect();
     assert_eq!(idle, [("old".to_owned(), 1), ("gpu".to_owned(), 2)]);
     let mut teams = farm.state.teams_of(&pool());
     outlook.count_waiting(&queue, &mut teams);

@@ -108,7 +108,7 @@ impl StateMachine {
                     frame.requests.push(diverging_request(self.shared.identity.replica));
                 }
 
-                is_small = frame.requests.iter().all(|request| request.command.is_small());
+                is_small = registry.applies_quickly(&frame);
                 let mut apply = || remuda_registry::apply(&mut registry, revision, term, &frame);
                 let mut applied = if is_small { apply() } else { run_blocking(apply) };
                 applied.results.truncate(asked);
