@@ -52,7 +52,7 @@ pub(crate) use caller::{
 };
 use quota::Quotas;
 pub(crate) use quota::Share;
-pub(crate) use quota::{AccountQuota, CallClass};
+pub(crate) use quota::{AccountQuota, CallClass, UNSENT_BYTES_QUOTA};
 pub(crate) use read_turns::ReadTurn;
 use read_turns::ReadTurns;
 pub(crate) use relay_limits::RelayLimits;
@@ -298,6 +298,16 @@ impl Access {
     /// number of connections that the client port accepts.
     pub(crate) fn take_connection(&self, caller: &Caller, port_limit: usize) -> Result<Share, Failure> {
         self.quotas.take_connection(caller.quota_account(), port_limit)
+    }
+
+    /// Charges `bytes` to the current caller's quota of unsent bytes, until the returned guard is dropped.
+    pub(crate) fn charge_unsent_bytes(&self, bytes: usize) -> Share {
+        self.quotas.charge_unsent_bytes(caller().quota_account(), bytes)
+    }
+
+    /// Returns `true` if the current caller's watches have used up its quota of unsent bytes.
+    pub(crate) fn has_too_many_unsent_bytes(&self) -> bool {
+        self.quotas.has_too_many_unsent_bytes(caller().quota_account())
     }
 
     /// Waits until the current caller may run an expensive read.

@@ -19,6 +19,7 @@ pub(crate) mod lease;
 mod members;
 pub(crate) mod middleware;
 mod needs;
+mod own_body;
 pub(crate) mod pool;
 pub(crate) mod probes;
 mod queue;

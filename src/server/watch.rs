@@ -5,7 +5,8 @@
 //!                 └───────> Ledger ───> /log ────────────────┴── pulled by the transport when the client can take more
 //! ```
 //!
-//! The streams are pull-based, so a client that stops reading costs only the memory for its cursor.
+//! The streams are pull-based, so a client that stops reading costs only its cursor and what the transport has already
+//! taken. For event watches, the latter counts against the account's quota.
 
 pub(crate) mod assignments;
 pub(crate) mod events;
@@ -14,3 +15,4 @@ pub(crate) mod past;
 pub(crate) mod publisher;
 pub(crate) mod resume;
 pub(crate) mod routine;
+mod unsent;

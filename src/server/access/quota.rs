@@ -33,6 +33,10 @@ const MAX_UPKEEP_BYTES: usize = 2 << 20;
 /// The size up to which a lease renewal request does not count toward [`MAX_UPKEEP_BYTES`]. A request of this size
 /// renews about a dozen leases.
 const SMALL_UPKEEP_BYTES: usize = 1 << 10;
+/// The total size of the messages that one account's watches may leave unsent before they are slowed down.
+const MAX_UNSENT_BYTES: usize = 32 << 20;
+/// The name of the quota [`MAX_UNSENT_BYTES`].
+pub(crate) const UNSENT_BYTES_QUOTA: &str = "unsent_bytes";
 
 /// A group of methods that share their quotas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +70,7 @@ pub(super) struct Quotas {
     commands: Arc<AccountQuota>,
     waiting_acquires: Arc<AccountQuota>,
     connections: Arc<AccountQuota>,
+    unsent_bytes: Arc<AccountQuota>,
 }
 
 impl Quotas {
@@ -79,6 +84,7 @@ impl Quotas {
             commands: AccountQuota::new("commands", "uncommitted writes"),
             waiting_acquires: AccountQuota::new("waiting_acquires", "waiting acquires"),
             connections: AccountQuota::new("connections", "connections"),
+            unsent_bytes: AccountQuota::new(UNSENT_BYTES_QUOTA, "bytes that watches have not sent"),
         }
     }
 
@@ -111,6 +117,16 @@ impl Quotas {
 
     pub(super) fn take_waiting_acquires(&self, account: &AccountId, count: usize) -> Result<Share, Failure> {
         self.waiting_acquires.take(account, count, MAX_WAITING_ACQUIRES)
+    }
+
+    /// Counts `bytes` as unsent, even if that exceeds the quota.
+    pub(super) fn charge_unsent_bytes(&self, account: &AccountId, bytes: usize) -> Share {
+        *self.unsent_bytes.taken.lock().entry(account.clone()).or_default() += bytes;
+        Share { quota: Arc::clone(&self.unsent_bytes), account: account.clone(), count: bytes }
+    }
+
+    pub(super) fn has_too_many_unsent_bytes(&self, account: &AccountId) -> bool {
+        self.unsent_bytes.taken.lock().get(account).is_some_and(|bytes| *bytes >= MAX_UNSENT_BYTES)
     }
 
     /// Reserves one client connection for an account. The port accepts `port_limit` connections, and one account may

@@ -24,7 +24,9 @@ pub(super) struct LimitMetrics {
 
 impl LimitMetrics {
     pub(super) fn register(&self, registry: &mut Registry) {
-        let help = per_replica_help("Calls refused and connections closed because of a quota or limit, by its name");
+        let help = per_replica_help(
+            "Calls refused or slowed, and connections closed, because of a quota or limit, by its name",
+        );
         registry.register("limit_refusals", help, self.refusals.clone());
 
         let help = per_replica_help("Open connections to agents that count toward the relay's limit");

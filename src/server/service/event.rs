@@ -7,10 +7,11 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use remuda_registry::Revision;
 use remuda_wire::convert::Violations;
 use remuda_wire::{name, reasons, selector, v1};
-use tonic::{Response, Status};
+use tonic::Status;
 
 use super::call::calls;
 use super::middleware::Deadline;
+use super::own_body::respond_with_chunks;
 use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
@@ -134,11 +135,10 @@ impl v1::event_service_server::EventService for EventService {
         let watching = service.replica.metrics.open_watch("events");
         let replica = service.replica.clone();
         let stream = stream::unfold((open, replica, watching), |(mut open, replica, watching)| async move {
-            let message = open.next().await?;
-            let message = message.map_err(|failure| replica.status(failure));
-            Some((message, (open, replica, watching)))
+            let chunk = open.next_chunk().await?.map_err(|failure| replica.status(failure));
+            Some((chunk, (open, replica, watching)))
         });
-        Ok(Response::new(stream.boxed()))
+        Ok(respond_with_chunks(stream.boxed()))
     });
     calls!(EventService, |service, request, deadline| {
         list_events(ListEventsRequest) -> ListEventsResponse = service.list(request, deadline);

@@ -24,6 +24,7 @@ use tonic::{Code, Status};
 use tower::Service;
 use tracing::{Instrument as _, Span};
 
+use super::own_body;
 use super::request_size::RequestSizeQuota;
 use crate::access::{self, CallClass, Caller, Newcomer, Origin, Refused, Share};
 use crate::failure::Failure;
@@ -206,7 +207,7 @@ where
                 // The handler may have proposed its command before it panicked.
                 Ok(replica.status(Failure::new(reasons::INTERNAL, panicked.to_string())).into_http())
             });
-            let response = add_reason_code(answered?, &timer.method, &replica);
+            let response = add_reason_code(own_body::install(answered?), &timer.method, &replica);
             let header_code = parse_grpc_status(response.headers());
             Ok(response.map(|body| MeteredBody { body, timer: Some(timer), header_code }))
         })

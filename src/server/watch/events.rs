@@ -8,16 +8,22 @@
 //! The ring may still hold events whose rows have been trimmed, so `REVISION_COMPACTED` is returned only if neither has
 //! them.
 //!
+//! While an account's unsent bytes exceed its quota, each of its watches sends one small chunk at a time. A watch that
+//! is not read then costs a few kilobytes, and the others continue.
+//!
 //! # Invariants
 //! * Revisions never decrease, a revision's events are sent consecutively, and no revision between two sent ones is
 //!   skipped. Only the last message of a revision carries a resume token, and no token points beyond `until`.
 //! * Whether a watcher receives an event depends only on the event, so a resumed stream shows the same as a live one.
 //! * If the next revision is no longer retained, the stream ends with `REVISION_COMPACTED`.
+//! * A stream keeps no message after it has returned a chunk, so the quota covers all that it has left unsent.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use prost::Message as _;
 use remuda_registry::account::Scope;
 use remuda_registry::selector::Selector;
 use remuda_registry::{Event, Revision, row};
@@ -28,7 +34,8 @@ use remuda_wire::{reasons, v1};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::resume;
-use crate::access::{self, About};
+use super::unsent::UnsentChunks;
+use crate::access::{self, About, UNSENT_BYTES_QUOTA};
 use crate::failure::Failure;
 use crate::hub::{Batch, Interest, NextEvent, RecentEvents, is_in_scope};
 use crate::lists::worker_list::WorkerList;
@@ -42,11 +49,14 @@ mod limits {
     pub(super) const REVISIONS_PER_BUFFER_READ: usize = 256;
     /// The number of revisions read from storage at a time. Each may have thousands of events.
     pub(super) const REVISIONS_PER_SCAN: usize = 16;
-    /// The number of unsent events at which a stream stops reading further revisions. It bounds what a client that has
-    /// stopped reading costs.
+    /// The number of unsent events at which a stream stops reading further revisions.
     pub(super) const MAX_UNSENT_EVENTS: usize = 64;
     /// The maximum number of workers per message when a stream starts by sending their current state.
     pub(super) const INITIAL_WORKERS_PER_MESSAGE: usize = 200;
+    /// The size of the events in a message while the account has too many unsent bytes.
+    pub(super) const SLOWED_MESSAGE_BYTES: usize = 4 << 10;
+    /// The number of workers in a message while the account has too many unsent bytes.
+    pub(super) const SLOWED_WORKERS_PER_MESSAGE: usize = 4;
 }
 
 /// The filters and options of an event stream.
@@ -78,7 +88,12 @@ pub(crate) struct EventStream {
     initial: Option<(Rows, Vec<u8>)>,
     rows: Option<Rows>,
     ready: VecDeque<v1::WatchEventsResponse>,
-    /// The last revision that has been read.
+    unsent: UnsentChunks,
+    /// Whether the account's quota of unsent bytes has ever slowed this stream.
+    was_slowed: bool,
+    /// The revision that has been read only in part, and the ordinal of its first unread event.
+    partly_read: Option<(Revision, u32)>,
+    /// The last revision that has been read completely.
     last_read: Revision,
     /// The last revision that has been sent completely.
     sent: Revision,
@@ -115,6 +130,9 @@ impl EventStream {
             initial,
             rows,
             ready,
+            unsent: UnsentChunks::new(),
+            was_slowed: false,
+            partly_read: None,
             last_read,
             sent: last_read,
             last_message,
@@ -132,10 +150,7 @@ impl EventStream {
         // The account may have been removed or expired since the watch began.
         match result.and_then(|message| access::check(&self.replica.node, About::None).map(|()| message)) {
             Ok(Some(message)) => {
-                self.last_message = Instant::now();
-                if !message.more {
-                    self.sent = Revision(message.header.as_ref().map_or(0, |header| header.revision));
-                }
+                self.record_sent(&message);
                 Some(Ok(message))
             }
             Ok(None) => {
@@ -149,8 +164,36 @@ impl EventStream {
         }
     }
 
+    /// Like [`Self::next`], but returns all messages that are ready, encoded for gRPC.
+    pub(crate) async fn next_chunk(&mut self) -> Option<Result<Bytes, Failure>> {
+        Some(self.next().await?.map(|first| {
+            let messages: Vec<_> = [first].into_iter().chain(std::mem::take(&mut self.ready)).collect();
+            messages.iter().for_each(|message| self.record_sent(message));
+            self.unsent.encode(&self.replica.access, &messages)
+        }))
+    }
+
+    fn record_sent(&mut self, message: &v1::WatchEventsResponse) {
+        self.last_message = Instant::now();
+        if !message.more {
+            self.sent = Revision(message.header.as_ref().map_or(0, |header| header.revision));
+        }
+    }
+
+    /// If the account has too many unsent bytes, waits until none of them belong to this stream.
+    async fn wait_for_quota(&mut self) -> Result<(), Failure> {
+        if !self.replica.access.has_too_many_unsent_bytes() {
+            return Ok(());
+        }
+        if !std::mem::replace(&mut self.was_slowed, true) {
+            self.replica.metrics.count_limit_refusal(UNSENT_BYTES_QUOTA.to_owned());
+        }
+        self.replica.closing.run_until_cancelled(self.unsent.wait_until_sent()).await.ok_or_else(Failure::stopping)
+    }
+
     async fn wait_for_message(&mut self) -> Result<Option<v1::WatchEventsResponse>, Failure> {
         if let Some((rows, after)) = self.initial.take() {
+            self.wait_for_quota().await?;
             return self.read_initial_workers(rows, after).await.map(Some);
         }
 
@@ -159,6 +202,7 @@ impl EventStream {
                 return Ok(Some(message));
             }
 
+            self.wait_for_quota().await?;
             self.replica.check_contact()?;
             if let Some(idle) = self.idle.take() {
                 self.advance_to(idle.skipped_through());
@@ -200,8 +244,10 @@ impl EventStream {
     }
 
     /// Returns `true` if the queued messages must be sent before more revisions are read.
-    fn has_enough_to_send(&self) -> bool {
+    fn has_enough_to_send(&self, is_slowed: bool) -> bool {
+        let bytes = || self.ready.iter().map(|message| message.encoded_len()).sum::<usize>();
         self.ready.iter().map(|message| message.events.len()).sum::<usize>() >= limits::MAX_UNSENT_EVENTS
+            || (is_slowed && bytes() >= limits::SLOWED_MESSAGE_BYTES)
     }
 
     /// Reads the events after `last_read` from the ring buffer or from storage. Returns `false` if there are no new
@@ -223,14 +269,10 @@ impl EventStream {
                 let progress = through > self.last_read;
                 self.live = through >= self.replica.hub.head();
 
-                for batch in &batches {
-                    self.queue_matching_events(batch);
-                    if self.has_enough_to_send() {
-                        self.advance_to(batch.revision);
-                        return Ok(true);
-                    }
+                let is_slowed = self.replica.access.has_too_many_unsent_bytes();
+                if batches.iter().all(|batch| self.read_batch(batch, is_slowed)) {
+                    self.advance_to(through);
                 }
-                self.advance_to(through);
                 Ok(progress)
             }
         }
@@ -258,17 +300,19 @@ impl EventStream {
             );
             return Err(failure.with("compact_revision", kept));
         }
+
+        let is_slowed = self.replica.access.has_too_many_unsent_bytes();
+        let mut has_room = true;
         for (key, value) in &found {
             let revision = row::events_revision(key)
                 .ok_or_else(|| Failure::unreadable("the key of an event row has no revision"))?;
             let events = row::decode_events(value).map_err(Failure::unreadable)?;
-            self.queue_matching_events(&Batch { revision, events: events.into() });
-            self.advance_to(revision);
-            if self.has_enough_to_send() {
+            has_room = self.read_batch(&Batch { revision, events: events.into() }, is_slowed);
+            if !has_room {
                 break;
             }
         }
-        if found.len() < limits::REVISIONS_PER_SCAN && !self.has_enough_to_send() {
+        if found.len() < limits::REVISIONS_PER_SCAN && has_room {
             self.advance_to(rows.revision());
         }
         self.rows = Some(rows);
@@ -282,31 +326,48 @@ impl EventStream {
         self.last_read = self.last_read.max(wanted);
     }
 
-    /// Queues messages for the events in `batch` that match this watcher's filters.
-    fn queue_matching_events(&mut self, batch: &Batch) {
+    /// Queues a message with as many of the unread events in `batch` as fit, leaving out those that do not match this
+    /// watcher's filters. Returns `false` if the queued messages must be sent before more is read.
+    fn read_batch(&mut self, batch: &Batch, is_slowed: bool) -> bool {
         if self.options.until.is_some_and(|until| batch.revision > until) {
-            return;
+            self.advance_to(batch.revision);
+            return true;
         }
-        let numbered = (0_u32..).zip(batch.events.iter());
+
+        let first = self.partly_read.take_if(|(revision, _)| *revision == batch.revision).map_or(0, |(_, at)| at);
+        let numbered = (0_u32..).zip(batch.events.iter()).skip(first as usize);
         let fits = numbered.filter(|(_, event)| self.options.includes(event) && is_in_scope(&self.scope, event));
         let events = fits.map(|(ordinal, event)| event_to_proto(batch.revision, ordinal, event));
-        let mut parts = split_by_size(events, MAX_RESPONSE_BYTES).into_iter().peekable();
-        while let Some(events) = parts.next() {
-            let more = parts.peek().is_some();
-            let message = self.message(batch.revision);
-            let resume_token = if more { String::new() } else { message.resume_token.clone() };
-            self.ready.push_back(v1::WatchEventsResponse { events, more, resume_token, ..message });
+        let bytes_max = if is_slowed { limits::SLOWED_MESSAGE_BYTES } else { MAX_RESPONSE_BYTES };
+        let (events, rest) = take_by_size(events, bytes_max);
+
+        if let Some(ordinal) = rest {
+            self.partly_read = Some((batch.revision, ordinal));
+            self.advance_to(Revision(batch.revision.0 - 1));
+            let (message, resume_token) = (self.message(batch.revision), String::new());
+            self.ready.push_back(v1::WatchEventsResponse { events, more: true, resume_token, ..message });
+            return false;
         }
+
+        self.advance_to(batch.revision);
+        if events.is_empty() {
+            return true;
+        }
+        self.ready.push_back(v1::WatchEventsResponse { events, ..self.message(batch.revision) });
+        !self.has_enough_to_send(is_slowed)
     }
 
     async fn read_initial_workers(&mut self, rows: Rows, after: Vec<u8>) -> Result<v1::WatchEventsResponse, Failure> {
         let WatchOptions { parent, selector, .. } = self.options.clone();
         let node = self.replica.node.clone();
+        let access = Arc::clone(&self.replica.access);
         let listed = rows.clone();
         let page = async move {
             let mask = ReadMask::default();
             let list = WorkerList { node: &node, parent: &parent, selector: &selector, states: &[], mask: &mask };
-            list.page(&listed, after, limits::INITIAL_WORKERS_PER_MESSAGE).await
+            let is_slowed = access.has_too_many_unsent_bytes();
+            let size = if is_slowed { limits::SLOWED_WORKERS_PER_MESSAGE } else { limits::INITIAL_WORKERS_PER_MESSAGE };
+            list.page(&listed, after, size).await
         };
         let (initial, last) = read_in_turn(&self.replica, page).await??;
 
@@ -366,21 +427,18 @@ pub(crate) fn is_below(parent: &Parent, event: &Event) -> bool {
     }
 }
 
-/// Splits `events` into consecutive parts of at most `bytes_max` bytes. A larger event gets a part to itself.
-fn split_by_size(events: impl Iterator<Item = v1::Event>, bytes_max: usize) -> Vec<Vec<v1::Event>> {
-    let mut parts = Vec::<Vec<v1::Event>>::new();
-    let mut portion = MessageBudget::with_capacity(bytes_max);
+/// Returns the first of `events` that fit into `bytes_max` bytes, but at least one. If any remain, also returns the
+/// ordinal of the next.
+fn take_by_size(events: impl Iterator<Item = v1::Event>, bytes_max: usize) -> (Vec<v1::Event>, Option<u32>) {
+    let mut room = MessageBudget::with_capacity(bytes_max);
+    let mut taken = Vec::new();
     for event in events {
-        match parts.last_mut() {
-            Some(part) if portion.try_reserve(&event) => part.push(event),
-            Some(_) | None => {
-                portion = MessageBudget::with_capacity(bytes_max);
-                portion.try_reserve(&event);
-                parts.push(vec![event]);
-            }
+        if !room.try_reserve(&event) {
+            return (taken, Some(event.ordinal));
         }
+        taken.push(event);
     }
-    parts
+    (taken, None)
 }
 
 #[cfg(test)]
@@ -391,7 +449,13 @@ mod tests {
     fn a_large_revision_is_split_and_complete() {
         let event = |ordinal| v1::Event { ordinal, kind: "x".repeat(100), ..Default::default() };
         let lengths = |count, most| {
-            let parts = split_by_size((0..count).map(event), most);
+            let mut parts = Vec::new();
+            let mut next = (count > 0).then_some(0);
+            while let Some(first) = next {
+                let (part, rest) = take_by_size((first..count).map(event), most);
+                parts.push(part);
+                next = rest;
+            }
             let order: Vec<_> = parts.iter().flatten().map(|event| event.ordinal).collect();
             assert_eq!(order, (0..count).collect::<Vec<_>>(), "all events must be present and in order");
             parts.iter().map(Vec::len).collect::<Vec<_>>()
