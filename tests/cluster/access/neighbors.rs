@@ -5,14 +5,18 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use remuda_client::{Acquire, CallOptions, Client};
 use remuda_wire::v1;
+use remuda_wire::v1::event_service_client::EventServiceClient;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+use tonic::Streaming;
+use tonic::transport::{Channel, Endpoint};
 
 use super::{account, client_of_new_account, renewal_of_unknown_lease, require_accounts};
 use crate::fixture::cli::Terminal;
 use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_unchecked_cluster};
+use crate::fixture::fake_agent::FakeAgent;
 use crate::fixture::metrics::counter;
 
 /// The first replica's limit on open files in the tests of connections. A quarter of them are for clients.
@@ -123,6 +127,87 @@ fn large_requests_beyond_the_quota_are_refused_at_once() {
         quiet.request_with(CallOptions::once(limits::WAIT), large).await?;
         noisy.request_with(CallOptions::once(limits::WAIT), renewal_of_unknown_lease()).await?;
         Ok(())
+    });
+}
+
+/// Returns the resident memory of the first replica, in megabytes.
+fn resident_megabytes(cluster: &Cluster) -> Result<u64> {
+    let pid = cluster.replicas[0].pid().context("the replica has exited")?;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let kilobytes = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
+    Ok(kilobytes.context("the status has no RssAnon")?.trim().parse::<u64>()? / 1_000)
+}
+
+async fn watch(
+    channel: &Channel,
+    token: &str,
+    request: v1::WatchEventsRequest,
+) -> Result<Streaming<v1::WatchEventsResponse>> {
+    let mut request = tonic::Request::new(request);
+    request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);
+    Ok(EventServiceClient::new(channel.clone()).watch_events(request).await?.into_inner())
+}
+
+/// Reads a watch to its end. Returns its events, the names of its initial workers, and the number of its messages.
+async fn read_all(mut stream: Streaming<v1::WatchEventsResponse>) -> Result<(Vec<v1::Event>, Vec<String>, usize)> {
+    let mut events = Vec::new();
+    let mut workers = Vec::new();
+    let mut messages = 0;
+    while let Some(message) = tokio::time::timeout(limits::WAIT, stream.message()).await?? {
+        ensure!(!message.more || message.resume_token.is_empty(), "a part of a revision has a resume token");
+        events.extend(message.events);
+        workers.extend(message.initial.into_iter().map(|worker| worker.name));
+        messages += 1;
+    }
+    Ok((events, workers, messages))
+}
+
+#[test]
+fn unread_watches_take_bounded_memory_and_others_miss_nothing() {
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
+        let noisy = account(&cluster.client, "noisy", v1::Role::Viewer, &["*"]).await?.text();
+        let quiet = account(&cluster.client, "quiet", v1::Role::Viewer, &["*"]).await?.text();
+
+        // The events of this one revision take about 200 kB.
+        let worker =
+            |number| v1::SessionWorker { name: format!("pools/default/workers/w-{number:060}"), ..Default::default() };
+        let open = v1::OpenSessionRequest {
+            lease_only: true,
+            workers: (0..1_000).map(worker).collect(),
+            ..Default::default()
+        };
+        let _agent = FakeAgent::join_as(&cluster.client, "large", open).await?;
+
+        let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(0)))?;
+        let reading = endpoint.connect().await?;
+        let stalled = endpoint.initial_stream_window_size(1_024).connect().await?;
+        let past = v1::WatchEventsRequest { start_revision: 1, no_follow: true, ..Default::default() };
+        let present = v1::WatchEventsRequest { send_initial: true, no_follow: true, ..Default::default() };
+        let (events, _, messages) = read_all(watch(&reading, &noisy, past.clone()).await?).await?;
+
+        let before = resident_megabytes(cluster)?;
+        let mut unread = Vec::new();
+        for _ in 0..900 {
+            unread.push(watch(&stalled, &noisy, past.clone()).await?);
+        }
+        until("the quota", limits::WAIT, async || Ok(refusals(cluster, "unsent_bytes").ok())).await?;
+
+        let (slowed_events, _, slowed_messages) = read_all(watch(&reading, &noisy, past.clone()).await?).await?;
+        ensure!(slowed_events.starts_with(&events) && slowed_messages > 4 * messages);
+        let (_, slowed_workers, _) = read_all(watch(&reading, &noisy, present.clone()).await?).await?;
+        let (_, workers, _) = read_all(watch(&reading, &quiet, present).await?).await?;
+        ensure!(workers.len() == 1_000 && slowed_workers == workers);
+        ensure!(read_all(watch(&reading, &quiet, past.clone()).await?).await?.2 < 2 * messages);
+
+        let grown = resident_megabytes(cluster)?.saturating_sub(before);
+        ensure!(grown < 100, "the unread watches take {grown} MB");
+
+        drop(unread);
+        until("the release of the quota", limits::WAIT, async || {
+            let (_, _, now) = read_all(watch(&reading, &noisy, past.clone()).await?).await?;
+            Ok((now < 2 * messages).then_some(()))
+        })
+        .await
     });
 }
 

@@ -2,12 +2,13 @@
 
 use super::{Group, acquire, worker};
 use crate::command::Command;
+use crate::frame::{Frame, Request};
 use crate::limits;
 use crate::model::pool::PoolSpec;
 use crate::model::worker::{StateKind, WorkerState};
 use crate::refusal::RefusalCode;
 use crate::scheduling::selector::{Condition, Labels, Requirement, Selector};
-use crate::time::Millis;
+use crate::time::{LogTime, Millis};
 
 /// Registers the workers with these numbers, each with the label `host` that the function gives it, through a new
 /// agent.
@@ -52,6 +53,50 @@ fn upgraded_pool_takes_twenty_thousand_hosts_and_bounds_its_queues() {
     }
     assert_eq!(wait_for("one-more").expect_err("the queues are full").code(), RefusalCode::QueueFull);
     wait_for("other-0").expect("a selector that is already queued needs no room");
+}
+
+#[test]
+fn bursts_of_acquires_in_large_pools_do_not_count_as_quick() {
+    let mut group = Group::new(PoolSpec::default());
+    group.checked = false;
+    let acquires = |count| {
+        let requests = vec![Request::unmarked(acquire("job", Millis(0))); count];
+        Frame { term: 1, stamp: LogTime(0), wall_ms: 0, gap: false, requests }
+    };
+
+    join(&mut group, 0..10, |number| number);
+    assert!(group.state.applies_quickly(&acquires(256)));
+    join(&mut group, 10..1_000, |number| number);
+    assert!(group.state.applies_quickly(&acquires(1)));
+    assert!(!group.state.applies_quickly(&acquires(256)));
+}
+
+#[test]
+fn workers_added_for_narrower_selectors_serve_wider_ones() {
+    let mut group = Group::new(PoolSpec::default());
+    join(&mut group, 0..4, |number| number);
+
+    // Each row has a selector's hosts, its waiting jobs and the workers that they lack.
+    let rows: [(&[&str], usize, u64); 8] = [
+        (&["x"], 2, 2),
+        (&["y"], 1, 1),
+        (&["0"], 3, 2),
+        (&["0", "x"], 1, 1),
+        (&["1"], 1, 0),
+        (&["0", "1"], 2, 2),
+        (&["1", "2"], 1, 0),
+        (&["0", "1", "2", "3"], 3, 2),
+    ];
+    let mut expected = Vec::new();
+    for (hosts, jobs, missing) in rows {
+        let selector = host_selector(Condition::In(hosts.iter().map(|host| (*host).into()).collect()));
+        for _ in 0..jobs {
+            group.ok(acquire_matching(&selector, 1, Millis::mins(1)));
+        }
+        expected.extend((missing > 0).then(|| (selector.into(), missing)));
+    }
+
+    assert_eq!(group.state.demand_snapshot(&"ci".into(), None).estimate().shortages, expected);
 }
 
 #[test]
