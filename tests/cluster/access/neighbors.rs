@@ -176,7 +176,7 @@ fn unread_watches_take_bounded_memory_and_others_miss_nothing() {
             workers: (0..1_000).map(worker).collect(),
             ..Default::default()
         };
-        let _agent = FakeAgent::join_as(&cluster.client, "large", open).await?;
+        let _agent = FakeAgent::join_as(&cluster.client, "large-agent", open).await?;
 
         let endpoint = Endpoint::from_shared(format!("http://{}", cluster.endpoint(0)))?;
         let reading = endpoint.connect().await?;
