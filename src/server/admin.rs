@@ -35,6 +35,7 @@ use crate::access::{self, LocalUser, Origin, Refused};
 use crate::health::CheckResult;
 use crate::health::readiness::is_ready;
 use crate::metrics::Metrics;
+use crate::raft_runtime::run_blocking;
 use crate::replica::Replica;
 use crate::util::bounded_listener::{self, BoundedConnection, Port};
 use crate::watch::ledger::LogStream;
@@ -144,7 +145,10 @@ async fn metrics(State(admin): State<Arc<Admin>>) -> Response {
     if let Some(replica) = admin.replica.get() {
         let health = &replica.health;
         admin.metrics.set_backup_location(replica.backups.standing().is_on_another_disk);
-        admin.metrics.refresh_for_scrape(&replica.node, health.has_current_state(), health.accepts_leases());
+        // Estimating the pools' demand can take long enough to delay the calls that share this thread.
+        run_blocking(|| {
+            admin.metrics.refresh_for_scrape(&replica.node, health.has_current_state(), health.accepts_leases());
+        });
     }
     remuda_transport::metrics_response(admin.metrics.text()).into_response()
 }
