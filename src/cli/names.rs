@@ -122,7 +122,11 @@ pub(crate) async fn resolve_worker(client: &Client, text: &str) -> Result<Worker
     if let Some(id) = parse_qualified_worker(text)? {
         return Ok(id);
     }
-    let workers = list_workers_with_field(client, "name").await?;
+    let read_mask = Some(FieldMask { paths: vec!["name".to_owned()] });
+    let request =
+        v1::ListWorkersRequest { worker_id: text.to_owned(), page_size: 1000, read_mask, ..Default::default() };
+    // A replica of 0.6.0 ignores the ID, and lists all workers.
+    let workers = client.list(request).await?.workers;
     let names = workers.iter().map(|w| w.name.as_str());
     find_unique_worker(text, names)
 }

@@ -13,6 +13,7 @@ pub(crate) mod obligations;
 pub(crate) mod pool_stats;
 pub(crate) mod receipt_table;
 pub(crate) mod resources;
+pub(crate) mod returns;
 pub(crate) mod roots;
 pub(crate) mod streams;
 pub(crate) mod tables;

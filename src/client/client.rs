@@ -18,13 +18,12 @@ use crate::connections::Purpose;
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Outcome};
 use crate::lease::LeaseTable;
+use crate::pages::Pages;
 use crate::requests::{self, RequestIdAllocator, RequestTicket};
 use crate::retry::{self, Attempt, CallOptions, CallResponse, HasHeader};
 use crate::rpc::{Call, Paged, Write};
 use crate::streams::LeaseCallStreams;
 
-/// The maximum number of times that a listing is started when its page tokens keep expiring.
-const MAX_LIST_ATTEMPTS: u32 = 3;
 /// The maximum number of times that a write is sent, each time with a new request id, if the cluster rejects it as
 /// mistimed (`REQUEST_TOO_OLD` or `WINDOW_TOO_LONG`).
 const MAX_WRITE_ATTEMPTS: u32 = 2;
@@ -328,40 +327,28 @@ impl Client {
         request: R,
         is_enough: impl Fn(&R::Answer) -> bool + Sync,
     ) -> Result<R::Answer, Error> {
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            match self.fetch_pages(request.clone(), attempts > 1, &is_enough).await {
-                // The replica that held the pages has failed or discarded them, so restart the listing.
-                Err(e) if e.is(reasons::PAGE_EXPIRED.name) && attempts < MAX_LIST_ATTEMPTS => {}
-                done => return done,
-            }
-        }
-    }
-
-    async fn fetch_pages<R: Paged>(
-        &self,
-        mut request: R,
-        is_restart: bool,
-        is_enough: &(impl Fn(&R::Answer) -> bool + Sync),
-    ) -> Result<R::Answer, Error> {
-        let first = self.request_with(CallOptions::default(), request.clone()).await?;
-        let mut merged = first.answer;
-
-        // A page token is only valid at the replica that issued it. Large pages can make every replica seem faulty, so
-        // a list that has already started over waits for its replica.
-        let client = Self { leaves_faulty_replicas: !is_restart, ..self.clone() };
-        let mut call_options = CallOptions { first: Some(first.url), ..CallOptions::default() };
-        if is_restart {
-            call_options.attempt = call_options.total;
-        }
+        let mut pages = self.pages(request);
+        let mut merged = pages.next().await?;
 
         while !R::next_page(&merged).is_empty() && !is_enough(&merged) {
-            request.at_page(R::next_page(&merged).to_owned());
-            let page = client.request_with(call_options.clone(), request.clone()).await?;
-            R::join(&mut merged, page.answer);
+            let page = pages.next().await?;
+            if pages.is_at_first_page() {
+                merged = page;
+            } else {
+                R::join(&mut merged, page);
+            }
         }
         Ok(merged)
+    }
+
+    /// Starts a list whose pages the caller fetches one by one, so that they need not all be in memory.
+    pub fn pages<R: Paged>(&self, request: R) -> Pages<R> {
+        Pages::new(self.clone(), request)
+    }
+
+    /// Returns a client that waits for a slow replica instead of moving to another.
+    pub(crate) fn staying_with_faulty_replicas(&self) -> Self {
+        Self { leaves_faulty_replicas: false, ..self.clone() }
     }
 
     /// Runs a custom gRPC call with the client's failover and retry logic. Use this for calls that this crate has no

@@ -383,8 +383,7 @@ pub(crate) struct ReturnsListArgs {
     /// List only the returns of this worker, given as POOL/WORKER or its ID
     #[arg(long)]
     pub(crate) worker: Option<String>,
-    /// List only this many of the newest returns. A replica scans all selected returns for every 1,000 that it lists,
-    /// so use this on a busy cluster
+    /// List only this many of the newest returns
     #[arg(
         short = 'n',
         long,

@@ -74,9 +74,8 @@ async fn list_workers(client: &Client, args: WorkerListArgs) -> Result<v1::ListW
         selector: names::build_selector(args.host.as_deref(), &args.selector)?,
         states: args.state.into_iter().map(|s| state_to_proto(s).into()).collect(),
         page_size: 1000,
-        page_token: String::new(),
         read: Some(v1::ReadOptions { consistency: consistency.into(), min_revision: 0 }),
-        read_mask: None,
+        ..Default::default()
     };
     Ok(client.list(request).await?)
 }

@@ -3,20 +3,53 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use comfy_table::{ContentArrangement, Table, presets};
+use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
 use jiff::tz::{Offset, TimeZone};
 pub(crate) use remuda_daemon::display::{format_count, short_name};
 use remuda_daemon::escape;
 use remuda_wire::v1;
 
 pub(crate) fn format_table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    render_table(&build_table(Some(header), rows))
+}
+
+fn build_table(header: Option<&[&str]>, rows: impl IntoIterator<Item = Vec<String>>) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(header.iter().copied());
+    if let Some(header) = header {
+        table.set_header(header.iter().copied());
+    }
     for row in rows {
         table.add_row(row.iter().map(|cell| escape::line(cell)));
     }
+    table
+}
+
+fn render_table(table: &Table) -> String {
     table.to_string().lines().map(|l| l.trim().to_owned()).collect::<Vec<_>>().join("\n")
+}
+
+/// A table that is formatted a few rows at a time. Each column is at least as wide as in the earlier parts.
+#[derive(Default)]
+pub(crate) struct TableInParts {
+    widths: Vec<u16>,
+}
+
+impl TableInParts {
+    /// Formats further rows. Only the first part gets the header.
+    pub(crate) fn format(&mut self, header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+        let mut table = build_table(self.widths.is_empty().then_some(header), rows);
+
+        self.widths.resize(self.widths.len().max(table.column_count()), 0);
+        for (width, needed) in self.widths.iter_mut().zip(table.column_max_content_widths()) {
+            *width = needed.max(*width);
+        }
+        for (column, width) in table.column_iter_mut().zip(&self.widths) {
+            let padded = width.saturating_add(column.padding_width());
+            column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(padded)));
+        }
+        render_table(&table)
+    }
 }
 
 pub(crate) fn key_value_list(rows: Vec<(&str, String)>) -> String {
@@ -140,6 +173,15 @@ mod tests {
         assert_eq!(enum_label("OUTCOME_TIMED_OUT", "OUTCOME_"), "TimedOut");
         assert_eq!(enum_label("STATE_UNSPECIFIED", "STATE_"), "");
         assert_eq!(short_name("pools/ci/workers/w-1"), "ci/w-1");
+    }
+
+    #[test]
+    fn later_parts_of_a_table_keep_its_columns() {
+        let mut table = TableInParts::default();
+        let mut part = |name: &str| table.format(&["NAME", "N"], [vec![name.to_owned(), "1".to_owned()]]);
+
+        assert_eq!(part("abcdef"), "NAME    N\nabcdef  1");
+        assert_eq!([part("a"), part("abcdefgh"), part("a")], ["a       1", "abcdefgh  1", "a         1"]);
     }
 
     #[test]

@@ -336,7 +336,7 @@ impl Tabular for v1::ReturnWorkerResponse {
     }
 }
 
-fn format_return_result(ret: &v1::Return) -> String {
+pub(super) fn format_return_result(ret: &v1::Return) -> String {
     let result = enum_label(ret.result().as_str_name(), "RESULT_");
     let result = if result.is_empty() { "in progress".to_owned() } else { result };
     if ret.reason.is_empty() { result } else { format!("{result} {}", ret.reason) }
@@ -350,43 +350,6 @@ pub(crate) fn describe_return_result(ret: &v1::Return) -> String {
         v1::r#return::Result::Retired => "clean, and retired".to_owned(),
         v1::r#return::Result::Maintenance => format!("in Maintenance: {}", ret.reason),
         v1::r#return::Result::Lost => "lost: its host does not answer".to_owned(),
-    }
-}
-
-impl Tabular for v1::ListReturnsResponse {
-    fn table(&self) -> String {
-        let row = |r: &v1::Return| {
-            let steps: Vec<_> = r.steps.iter().map(|s| s.name.to_lowercase()).collect();
-            vec![
-                short_name(&r.worker),
-                if r.epoch == 0 { String::new() } else { r.epoch.to_string() },
-                r.job_id.clone(),
-                r.cause.clone(),
-                format_return_result(r),
-                format_duration(r.took),
-                format_time(r.began_at),
-                steps.join(" "),
-            ]
-        };
-        let header = ["WORKER", "EPOCH", "JOB", "CAUSE", "RESULT", "TOOK", "BEGAN", "STEPS"];
-        format_table(&header, self.returns.iter().map(row))
-    }
-
-    fn format_for_terminal(&self) -> String {
-        let row = |r: &v1::Return| {
-            vec![
-                short_name(&r.worker),
-                r.job_id.clone(),
-                format_start_time(r.began_at),
-                format_duration(r.took),
-                r.cause.to_lowercase(),
-                describe_return_result(r),
-            ]
-        };
-        terminal::fit_to_terminal_width(&format_table(
-            &["WORKER", "JOB", "SINCE", "TOOK", "CAUSE", "RESULT"],
-            self.returns.iter().map(row),
-        ))
     }
 }
 

@@ -8,7 +8,7 @@
 //! * Events are trimmed by whole revisions, oldest first, so a watcher either sees all events of a revision or gets an
 //!   error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::event::{Event, ReturnResult};
 use crate::id::{ReceiptDigest, Revision, Token, WorkerId};
@@ -97,7 +97,9 @@ pub(crate) struct HistoryRows {
     /// The unfinished worker returns (cleanings of workers for reuse) that already have a row of their own, a job
     /// record or finished attempts, by ID.
     open: BTreeMap<Token, ReturnMetadata>,
-    ended: BTreeMap<ReturnTrimKey, ReturnMetadata>,
+    /// The finished returns, by ID.
+    ended: BTreeMap<Token, ReturnMetadata>,
+    trim_order: BTreeSet<ReturnTrimKey>,
     /// The number of finished worker returns (cleanings of workers for reuse) whose retention priority is
     /// [`RetentionPriority::JobFailed`].
     failed_jobs: usize,
@@ -188,7 +190,8 @@ impl HistoryRows {
         metadata.runs.push(last);
         let place = metadata.adjusted_trim_key(trim_key(row).expect("the row belongs to a return that has ended"));
         self.failed_jobs += usize::from(place.0 == RetentionPriority::JobFailed);
-        self.ended.insert(place, metadata);
+        self.trim_order.insert(place);
+        self.ended.insert(row.return_id, metadata);
     }
 
     /// Adds the history row of a finished cleaning attempt (run) to `changes`, and returns the run's ID and row hash.
@@ -285,7 +288,26 @@ impl HistoryRows {
             }
         }
         self.failed_jobs = ended.iter().filter(|(place, _)| place.0 == RetentionPriority::JobFailed).count();
-        (self.open, self.ended) = (open.into_iter().collect(), ended.into_iter().collect());
+        self.trim_order = ended.iter().map(|(place, _)| *place).collect();
+        self.ended = ended.into_iter().map(|((.., id), metadata)| (id, metadata)).collect();
+        self.open = open.into_iter().collect();
+    }
+
+    /// Lists the ID and worker of each return that has a row and whose ID is below `before`, newest first.
+    pub(crate) fn returns_before(&self, before: Token) -> impl Iterator<Item = (Token, &WorkerId)> {
+        let [mut open, mut ended] = [&self.open, &self.ended].map(|returns| returns.range(..before).rev().peekable());
+
+        std::iter::from_fn(move || {
+            let is_open_newer = open.peek().map(|(id, _)| **id) > ended.peek().map(|(id, _)| **id);
+            let (id, metadata) = if is_open_newer { open.next() } else { ended.next() }?;
+            Some((*id, &metadata.worker))
+        })
+    }
+
+    /// Lists a return's finished runs, oldest first. Returns `None` if the return has no row.
+    pub(crate) fn runs_of(&self, return_id: Token) -> Option<impl Iterator<Item = Token>> {
+        let metadata = self.ended.get(&return_id).or_else(|| self.open.get(&return_id))?;
+        Some(metadata.runs.iter().map(|(run, _)| run))
     }
 
     /// Returns the number of stored events.
@@ -337,8 +359,8 @@ impl HistoryRows {
     /// Lists the finished worker returns (cleanings of workers for reuse) that have this retention priority, oldest
     /// first.
     fn ended_returns(&self, priority: RetentionPriority) -> impl Iterator<Item = ReturnTrimKey> {
-        let from = self.ended.range((priority, LogTime(0), Token(0))..);
-        from.map(|(entry, _)| *entry).take_while(move |entry| entry.0 == priority)
+        let from = self.trim_order.range((priority, LogTime(0), Token(0))..);
+        from.copied().take_while(move |entry| entry.0 == priority)
     }
 
     /// Finds the oldest finished worker return (the cleaning of a worker for reuse) of each retention priority,
@@ -406,7 +428,8 @@ impl HistoryRows {
             && let Some(entry) = self.next_return_to_trim(oldest, now, limits::RETURNS_AGE_MAX, limits::RETURNS_MAX)
         {
             let ReturnMetadata { worker, hash, runs, job, .. } =
-                self.ended.remove(&entry).expect("the entry was just found in this collection");
+                self.ended.remove(&entry.2).expect("the trim order lists only returns that have ended");
+            self.trim_order.remove(&entry);
             oldest[entry.0 as usize] = self.ended_returns(entry.0).next();
             self.failed_jobs -= usize::from(entry.0 == RetentionPriority::JobFailed);
 

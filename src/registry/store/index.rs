@@ -24,6 +24,7 @@ use crate::scheduling::sharing::index::FairShareIndex;
 use crate::scheduling::waiter::{QueueKey, Waiter};
 use crate::store::hosts::HostIndex;
 use crate::store::job_ids::LiveJobIds;
+use crate::store::job_index::hash_job_name;
 use crate::time::LogTime;
 
 pub use class_set::ClassSet;
@@ -57,6 +58,10 @@ pub(crate) struct Index {
     pub(crate) shares: BTreeMap<PoolId, FairShareIndex>,
     /// The IDs of the running and waiting jobs, in the pools that set `lease.unique_job_ids`.
     pub(crate) job_ids: BTreeMap<PoolId, LiveJobIds>,
+    /// The leased workers of all pools, by the hash of their job's ID.
+    pub(crate) running_jobs: BTreeSet<(u64, WorkerId)>,
+    /// The queued requests of all pools, by the hash of their job's ID.
+    pub(crate) waiting_jobs: BTreeSet<(u64, WaiterId)>,
     pub(crate) client_ends: BTreeSet<(LogTime, ClientId)>,
     /// The accounts that expire, ordered by expiry time.
     pub(crate) account_ends: BTreeSet<(LogTime, AccountId)>,
@@ -89,6 +94,14 @@ impl Index {
             (false, true) => drop(self.admissions.insert(id.clone())),
             (true, false) => drop(self.admissions.remove(id)),
             (true, true) | (false, false) => {}
+        }
+
+        let [old_job, new_job] = [before, after].map(|keys| keys?.job);
+        if old_job != new_job {
+            if let Some(job) = old_job {
+                self.running_jobs.remove(&(job, id.clone()));
+            }
+            self.running_jobs.extend(new_job.map(|job| (job, id.clone())));
         }
 
         let pool = self.pools.get_mut(&id.pool).expect("every worker has a pool");
@@ -140,6 +153,7 @@ impl Index {
         all: impl Iterator<Item = (&'a WorkerId, &'a Worker)>,
     ) -> Result<(), String> {
         let mut admissions = Vec::new();
+        let mut running_jobs = Vec::new();
         let mut served: BTreeMap<AgentId, Vec<WorkerId>> = BTreeMap::new();
         let mut extended = Vec::new();
         let mut all = all.peekable();
@@ -156,6 +170,7 @@ impl Index {
                 class.counts[keys.kind as usize] += 1;
                 pool.add_to_counters(id, &keys);
                 admissions.extend(keys.admission.then(|| id.clone()));
+                running_jobs.extend(keys.job.map(|job| (job, id.clone())));
                 idle.extend(keys.idle.map(|at| (at, id.clone())));
                 if let Some(offer) = keys.offer {
                     free.entry(keys.class).or_default().push((offer, id.name.clone()));
@@ -177,6 +192,7 @@ impl Index {
 
         extended.into_iter().for_each(|worker| self.add_worker_details(worker));
         self.admissions = admissions.into_iter().collect();
+        self.running_jobs = running_jobs.into_iter().collect();
         self.agent_workers =
             served.into_iter().map(|(agent, workers)| (agent, workers.into_iter().collect())).collect();
         let pools: Vec<_> = self.pools.keys().cloned().collect();
@@ -214,6 +230,7 @@ impl Index {
 
     pub(crate) fn add_waiter(&mut self, waiter: &Waiter, count: u32) {
         self.timers.insert((waiter.expires_at, Timer::Waiter(waiter.id)));
+        self.waiting_jobs.insert((hash_job_name(waiter.job.as_str()), waiter.id));
         let pool = self.pools.get_mut(&waiter.pool).expect("every waiter has a pool");
         pool.waiting += 1;
         *pool.waiting_by_team.entry(waiter.job_labels.get(TEAM_LABEL).cloned()).or_default() += 1;
@@ -227,6 +244,7 @@ impl Index {
 
     pub(crate) fn remove_waiter(&mut self, waiter: &Waiter, count: u32) {
         self.timers.remove(&(waiter.expires_at, Timer::Waiter(waiter.id)));
+        self.waiting_jobs.remove(&(hash_job_name(waiter.job.as_str()), waiter.id));
         let pool = self.pools.get_mut(&waiter.pool).expect("every waiter has a pool");
         pool.waiting -= 1;
         let team = waiter.job_labels.get(TEAM_LABEL).cloned();

@@ -117,6 +117,11 @@ impl JobIndex {
     }
 }
 
+/// Hashes a job's ID for the indexes of running and waiting jobs.
+pub(crate) fn hash_job_name(job: &str) -> u64 {
+    xxh3_64(job.as_bytes())
+}
+
 fn hash(text: &str) -> u32 {
     xxh3_64(text.as_bytes()) as u32
 }

@@ -254,14 +254,14 @@ pub fn return_key(worker: &WorkerId, return_id: Token) -> Vec<u8> {
     key(Table::Return, |key| key.worker(worker).number(return_id.0))
 }
 
-/// Builds the prefix that the storage keys of all worker returns (cleanings of workers for reuse) in a pool share.
-pub fn return_prefix(pool: &PoolId) -> Vec<u8> {
-    key(Table::Return, |key| key.text(pool.as_str()))
+/// Extracts the ID from a return's storage key, or returns `None` if the key is too short.
+pub fn return_id(key: &[u8]) -> Option<Token> {
+    key.last_chunk::<8>().map(|id| Token(u64::from_be_bytes(*id)))
 }
 
-/// Builds the storage key prefix for all attempts (runs) of one worker return (the cleaning of a worker for reuse).
-pub fn run_prefix(worker: &WorkerId, return_id: Token) -> Vec<u8> {
-    key(Table::Run, |key| key.worker(worker).number(return_id.0))
+/// Builds the storage key of one of a return's cleaning runs.
+pub fn run_key(worker: &WorkerId, return_id: Token, run: Token) -> Vec<u8> {
+    key(Table::Run, |key| key.worker(worker).number(return_id.0).number(run.0))
 }
 
 /// Returns the storage key of the diagnostic text that explains why a worker is in Maintenance.

@@ -23,7 +23,7 @@ use crate::scheduling::affinity::TEAM_LABEL;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::waiter::Waiter;
 use crate::store::digest::Digest;
-use crate::store::job_index::EndedJobFilter;
+use crate::store::job_index::{EndedJobFilter, hash_job_name};
 use crate::store::state::State;
 use crate::time::LogTime;
 
@@ -81,6 +81,30 @@ impl State {
     /// each ended job.
     pub fn find_ended_jobs(&self, filter: EndedJobFilter<'_>, before: Token, limit: usize) -> Vec<Token> {
         self.cold.job_index.find(filter, before, limit)
+    }
+
+    /// Lists the ID and worker of each stored return whose ID is below `before`, newest first.
+    pub fn returns_before(&self, before: Token) -> impl Iterator<Item = (Token, &WorkerId)> {
+        self.cold.returns_before(before)
+    }
+
+    /// Lists the finished cleaning runs of a return, oldest first. Returns `None` if the return is not stored.
+    pub fn runs_of_return(&self, return_id: Token) -> Option<impl Iterator<Item = Token>> {
+        self.cold.runs_of(return_id)
+    }
+
+    /// Lists the workers that may be running a job with this ID, in the order of their rows. IDs are compared by their
+    /// hashes, so the caller must check each worker's lease.
+    pub fn workers_with_job(&self, job: &str) -> impl Iterator<Item = &WorkerId> {
+        let hash = hash_job_name(job);
+        let from = self.index.running_jobs.range((hash, WorkerId::new("", ""))..);
+        from.take_while(move |(other, _)| *other == hash).map(|(_, worker)| worker)
+    }
+
+    /// Returns `false` if no queued request has this job ID.
+    pub fn may_have_waiting_job(&self, job: &str) -> bool {
+        let hash = hash_job_name(job);
+        self.index.waiting_jobs.range((hash, WaiterId(0))..=(hash, WaiterId(u64::MAX))).next().is_some()
     }
 
     /// Returns `true` if a job with this ID has recently ended on the worker, or if neither the worker nor the history

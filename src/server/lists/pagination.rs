@@ -229,6 +229,11 @@ impl<M: Message> PageBuilder<M> {
         &self.last_key
     }
 
+    /// Returns how many more messages the page may hold.
+    pub(crate) fn room(&self) -> usize {
+        self.size - self.messages.len()
+    }
+
     /// Adds `message`, which represents the row at `key`, to the page. Pass `None` for a row that was filtered out.
     /// Returns `false` if the page is full, in which case the row may have been left for the next page.
     pub(crate) fn add(&mut self, key: Vec<u8>, message: Option<M>) -> bool {

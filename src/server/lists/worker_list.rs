@@ -16,7 +16,7 @@ use remuda_wire::v1;
 
 use crate::access;
 use crate::failure::Failure;
-use crate::lists::pagination::{PageBuilder, key_after, key_range};
+use crate::lists::pagination::{Page, PageBuilder, key_after, key_range};
 use crate::raft::{Node, Rows};
 
 /// The number of rows read from storage at a time.
@@ -99,6 +99,58 @@ impl WorkerList<'_> {
             }
         }
         Ok(page.last())
+    }
+
+    /// Reads a page like [`page`](Self::page), but only of the workers that have the ID `worker_id` and run the job
+    /// `job_id`. One of the two may be empty. Other workers' rows are not read.
+    ///
+    /// # Errors
+    /// Fails if a row cannot be read.
+    pub(crate) async fn page_by_ids(
+        &self,
+        page: &Page,
+        worker_id: &str,
+        job_id: &str,
+        size: usize,
+    ) -> Result<(Vec<v1::Worker>, Option<Vec<u8>>), Failure> {
+        let mut keys: Vec<_> = self.find_candidates(worker_id, job_id).iter().map(row::worker_key).collect();
+        keys.retain(|key| *key > page.after);
+
+        let mut builder = PageBuilder::new(size, page.after.clone());
+        let mut labels = HashMap::new();
+        for keys in keys.chunks(ROWS_PER_SCAN) {
+            for (key, value) in keys.iter().zip(page.rows.get_many(keys.to_vec()).await.map_err(Failure::unreadable)?) {
+                let Some(value) = value else { continue };
+                let worker = row::decode_worker(&value).map_err(Failure::unreadable)?;
+                let has_job = job_id.is_empty() || worker.lease().is_some_and(|lease| lease.job.as_str() == job_id);
+                if has_job
+                    && !builder.add(key.clone(), self.message_if_matching(&page.rows, &worker, &mut labels).await?)
+                {
+                    return Ok(builder.partial());
+                }
+            }
+        }
+        Ok(builder.last())
+    }
+
+    /// Returns the caller's workers that have the ID `worker_id`, in the order of their rows. If that is empty, returns
+    /// those that may run the job `job_id`.
+    fn find_candidates(&self, worker_id: &str, job_id: &str) -> Vec<WorkerId> {
+        self.node.read(|state| {
+            let scope = access::caller().scope(state);
+            let is_listed = |id: &WorkerId| match self.parent {
+                Parent::All => scope.covers(&id.pool),
+                Parent::Pool(pool) => id.pool == *pool,
+                Parent::Worker(worker) => id == worker,
+            };
+            if worker_id.is_empty() {
+                return state.workers_with_job(job_id).filter(|id| is_listed(id)).cloned().collect();
+            }
+
+            let name = Arc::<str>::from(worker_id);
+            let in_each_pool = state.pools().map(|pool| WorkerId::new(pool.id.clone(), Arc::clone(&name)));
+            in_each_pool.filter(|id| is_listed(id) && state.worker(id).is_some()).collect()
+        })
     }
 
     /// Adds the matching workers to `page`, continuing after its last key. `parent` selects one worker, one pool or all

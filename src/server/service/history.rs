@@ -11,13 +11,12 @@ use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, ReturnRow};
 use remuda_registry::time::Moment;
 use remuda_registry::worker::StateKind;
-use remuda_registry::{Event, EventKind, LogTime, Millis, Revision, WorkerId};
+use remuda_registry::{Event, EventKind, LogTime, Millis, Revision, Token, WorkerId};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::history::{PresentState, Transition, transitions_to_proto};
-use remuda_wire::name::{self, Parent};
-use remuda_wire::v1;
+use remuda_wire::{name, v1};
 
-use super::{returns, validate_read_options};
+use super::validate_read_options;
 use crate::access::About;
 use crate::failure::Failure;
 use crate::raft::Rows;
@@ -59,13 +58,10 @@ pub(super) async fn read_state_history(
 
     // Read the rows afterward, so that they include the transition into the present state.
     let rows = replica.node.rows().await?;
-    let parent = [Parent::Worker(id.clone())];
-    let keys = returns::newest_return_keys(&rows, &parent, u64::MAX, MAX_RETURNS_IN_HISTORY).await?;
-    let mut past = Vec::new();
-    for (_, key) in keys.into_iter().rev() {
-        let Some(value) = rows.get(key).await.map_err(Failure::unreadable)? else { continue };
-        past.push(row::decode_return(&value).map_err(Failure::unreadable)?);
-    }
+    let (from, until) = (row::return_key(&id, Token(0)), row::return_key(&id, Token(u64::MAX)));
+    let newest = rows.scan_backward(from, until, MAX_RETURNS_IN_HISTORY).await.map_err(Failure::unreadable)?;
+    let past: Result<Vec<_>, _> = newest.iter().rev().map(|(_, value)| row::decode_return(value)).collect();
+    let mut past = past.map_err(Failure::unreadable)?;
     past.retain(|row| row.began.revision <= shown);
 
     let transitions = read_transitions(&rows, &id, entered, &past).await?;

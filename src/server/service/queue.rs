@@ -54,6 +54,17 @@ pub(super) async fn list_waiting_acquires(
         return Err(Refusal::PoolNotFound { pool: pool.clone() }.into());
     }
 
+    // Looking up a job that does not wait must not cost a copy of the queue.
+    if page.queue.is_none()
+        && !request.job_id.is_empty()
+        && let (false, shown) =
+            replica.node.read(|state| (state.may_have_waiting_job(&request.job_id), state.revision()))
+    {
+        let mut header = replica.page_header(&page, request.read.as_ref());
+        header.revision = header.revision.max(shown.0);
+        return Ok(v1::ListWaitersResponse { header: Some(header), ..Default::default() });
+    }
+
     let queue = match page.queue.take() {
         Some(queue) => queue,
         None => Arc::new(copy_queues(replica, &parent).await),

@@ -1,13 +1,12 @@
 //! Reads return records from storage, either as a list or singly. A return is the process of cleaning a worker after
 //! its lease. A single read can wait for that to end.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use remuda_registry::refusal::Refusal;
-use remuda_registry::row::{self, ReturnRow, RunRow, Table};
-use remuda_registry::worker::{Cleaning, StateKind, Step};
+use remuda_registry::row::{self, ReturnRow, RunRow};
+use remuda_registry::worker::{StateKind, Step};
 use remuda_registry::{EventKind, Revision, Token, WorkerId};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::returns::{ReturnParts, cleaning_wait_to_proto, return_to_proto};
@@ -18,7 +17,7 @@ use super::validate_read_options;
 use crate::access::{self, About};
 use crate::failure::Failure;
 use crate::hub::{Inbox, Key};
-use crate::lists::pagination::{PageBuilder, key_after, key_range, query_hash};
+use crate::lists::pagination::{PageBuilder, query_hash};
 use crate::raft::Rows;
 use crate::replica::Replica;
 use crate::tasks::waiting_calls::ACCOUNT_CHECK_INTERVAL;
@@ -32,8 +31,10 @@ mod limits {
     pub(super) const MAX_WAIT_TIME: Duration = Duration::from_millis(remuda_wire::convert::lease::MAX_RETURN_WAIT.0);
     /// How long before its deadline a waiting call responds.
     pub(super) const DEADLINE_MARGIN: Duration = Duration::from_millis(20);
-    /// The number of rows read from storage at a time.
-    pub(super) const ROWS_PER_SCAN: usize = 2_000;
+    /// The number of returns that are read from storage at a time.
+    pub(super) const RETURNS_PER_READ: usize = 250;
+    /// The number of returns that a search inspects per lock of the state.
+    pub(super) const RETURNS_PER_LOCK: usize = 2_000;
     /// The maximum number of cleaning attempts that are read when describing what happened after a worker was given
     /// back. Retries count, as do attempts that replaced an earlier one.
     pub(super) const MAX_CLEANING_RUNS_PER_RETURN: usize = 2_000;
@@ -139,103 +140,63 @@ pub(crate) async fn list(
     let parent = found.finish(parent)?;
 
     let page = replica.page(About::filtered(&parent), token, query, request.read.as_ref(), deadline).await?;
-    let before = page.after.as_slice().try_into().map_or(u64::MAX, u64::from_be_bytes);
+    let mut before = row::return_id(&page.after).unwrap_or(Token(u64::MAX));
     let mut builder = PageBuilder::new(size, page.after.clone());
-    let mut whole = true;
-    let parents = replica.node.read(|state| access::visible_parents(state, &parent));
+    let mut reader = ReturnReader::new(replica, &page.rows);
 
-    // Read one extra item to find out whether there is another page.
-    for (token, key) in newest_return_keys(&page.rows, &parents, before, size + 1).await? {
-        let value = page.rows.get(key).await.map_err(Failure::unreadable)?;
-        let message = match value {
-            Some(value) => {
-                let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-                Some(read_return_details(replica, &page.rows, &row).await?.0)
+    let (returns, last) = 'page: loop {
+        // Read one extra item to find out whether there is another page.
+        let count = limits::RETURNS_PER_READ.min(builder.room() + 1);
+        let ids = newest_returns(replica, &page.rows, &parent, before, count).await?;
+        for ((id, _), found) in ids.iter().zip(reader.read(&ids).await?) {
+            if !builder.add(id.0.to_be_bytes().to_vec(), found.map(|(ret, _)| ret)) {
+                break 'page builder.partial();
             }
-            None => None,
-        };
-        whole = builder.add(token.to_be_bytes().to_vec(), message);
-        if !whole {
-            break;
         }
-    }
 
-    let (returns, last) = if whole { builder.last() } else { builder.partial() };
+        match ids.get(count - 1) {
+            Some((oldest, _)) => before = *oldest,
+            None => break builder.last(),
+        }
+    };
+
     let header = Some(replica.page_header(&page, request.read.as_ref()));
     Ok(v1::ListReturnsResponse { header, returns, next_page_token: replica.pages.next_token(&page, last) })
 }
 
-/// Finds the `count` newest return records (cleanings after a lease) of the pools or workers in `parents`, among those
-/// whose ID is below `before`. The IDs are fencing tokens. The result lists each ID and database key, newest first.
-///
-/// Tokens increase over time, but the rows are sorted by worker. All rows are therefore scanned, and only `count` of
-/// them are kept in memory.
-pub(super) async fn newest_return_keys(
+/// Finds the `count` newest returns under `parent` that the caller may see and whose IDs are below `before`. Some of
+/// them may be newer than `rows`.
+async fn newest_returns(
+    replica: &Replica,
     rows: &Rows,
-    parents: &[Parent],
-    before: u64,
+    parent: &Parent,
+    mut before: Token,
     count: usize,
-) -> Result<Vec<(u64, Vec<u8>)>, Failure> {
-    let mut newest = NewestReturns::new(count);
-    for parent in parents {
-        scan_returns(rows, parent, before, &mut newest).await?;
-    }
-    Ok(newest.into_newest_first())
-}
-
-/// Scans the return records (cleanings after a lease) of the pools or worker that `parent` selects. Each record whose
-/// ID is below `before` is added to `newest`.
-async fn scan_returns(rows: &Rows, parent: &Parent, before: u64, newest: &mut NewestReturns) -> Result<(), Failure> {
-    let (from, until) = match parent {
-        Parent::All => key_range(Table::Return, None),
-        Parent::Pool(pool) => key_range(Table::Return, Some(row::return_prefix(pool))),
-        Parent::Worker(worker) => (row::return_key(worker, Token(0)), row::return_key(worker, Token(u64::MAX))),
+) -> Result<Vec<(Token, WorkerId)>, Failure> {
+    // The rows are sorted by worker, so only the state knows the order of several workers' returns.
+    let pool = match parent {
+        Parent::All => None,
+        Parent::Pool(pool) => Some(pool),
+        Parent::Worker(worker) => {
+            let (from, until) = (row::return_key(worker, Token(0)), row::return_key(worker, before));
+            let found = rows.scan_backward(from, until, count).await.map_err(Failure::unreadable)?;
+            return Ok(found.iter().filter_map(|(key, _)| Some((row::return_id(key)?, worker.clone()))).collect());
+        }
     };
+    let scope = replica.node.read(|state| access::caller().scope(state));
+    let is_listed = |worker: &WorkerId| pool.map_or_else(|| scope.covers(&worker.pool), |pool| worker.pool == *pool);
 
-    let mut next = from;
+    let mut found = Vec::with_capacity(count);
     loop {
-        let chunk = rows.scan(next, until.clone(), limits::ROWS_PER_SCAN).await.map_err(Failure::unreadable)?;
-        let last = chunk.len() < limits::ROWS_PER_SCAN;
-        next = chunk.last().map_or_else(Vec::new, |(key, _)| key_after(Vec::new(), key.clone()));
-        for (key, _) in chunk {
-            let token = key.last_chunk::<8>().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-            if token < before {
-                newest.add(token, key);
-            }
+        let start = before;
+        replica.node.read(|state| {
+            let inspected = state.returns_before(start).take(limits::RETURNS_PER_LOCK).inspect(|(id, _)| before = *id);
+            let listed = inspected.filter(|(_, worker)| is_listed(worker)).take(count - found.len());
+            found.extend(listed.map(|(id, worker)| (id, worker.clone())));
+        });
+        if found.len() == count || before == start {
+            return Ok(found);
         }
-        if last {
-            return Ok(());
-        }
-    }
-}
-
-/// Keeps only the `count` newest of the return records (cleanings after a lease) that are added to it. A record's ID is
-/// a fencing token, so a higher one is newer.
-struct NewestReturns {
-    count: usize,
-    /// A min-heap of the fencing tokens and database keys of return records, so that the oldest is on top.
-    kept: BinaryHeap<Reverse<(u64, Vec<u8>)>>,
-}
-
-impl NewestReturns {
-    fn new(count: usize) -> Self {
-        Self { count, kept: BinaryHeap::with_capacity(count + 1) }
-    }
-
-    fn add(&mut self, token: u64, key: Vec<u8>) {
-        let full = self.kept.len() >= self.count;
-        if full && self.kept.peek().is_none_or(|Reverse((least, _))| token < *least) {
-            return;
-        }
-        self.kept.push(Reverse((token, key)));
-        if full {
-            self.kept.pop();
-        }
-    }
-
-    /// Returns the fencing tokens and database keys of the kept return records, newest first.
-    fn into_newest_first(self) -> Vec<(u64, Vec<u8>)> {
-        self.kept.into_sorted_vec().into_iter().map(|Reverse(kept)| kept).collect()
     }
 }
 
@@ -247,90 +208,103 @@ async fn read_return_record(
     worker: &WorkerId,
     token: Token,
 ) -> Result<(v1::Return, Revision), Failure> {
-    let value = rows.get(row::return_key(worker, token)).await.map_err(Failure::unreadable)?;
-    let Some(value) = value else {
-        let known = replica.node.read(|state| state.worker(worker).is_some());
-        if !known {
-            return Err(Refusal::WorkerNotFound { worker: worker.clone() }.into());
-        }
-        let failure = Failure::new(reasons::RETURN_NOT_FOUND, format!("worker {worker} has no return {token}"));
-        return Err(failure.about("remuda.v1.Return", name::return_name(worker, token)));
-    };
-    let row = row::decode_return(&value).map_err(Failure::unreadable)?;
-    read_return_details(replica, rows, &row).await
-}
-
-async fn read_return_details(
-    replica: &Replica,
-    rows: &Rows,
-    row: &ReturnRow,
-) -> Result<(v1::Return, Revision), Failure> {
-    let from = row::run_prefix(&row.worker, row.return_id);
-    let until = row::run_prefix(&row.worker, Token(row.return_id.0 + 1));
-    let found = rows.scan(from, until, limits::MAX_CLEANING_RUNS_PER_RETURN).await.map_err(Failure::unreadable)?;
-    let runs = found.iter().map(|(_, value)| row::decode_run(value)).collect::<Result<Vec<RunRow>, _>>();
-    let runs = runs.map_err(Failure::unreadable)?;
-    let mut open: Option<Cleaning> = None;
-    let mut admitted = None;
-    let mut shown = rows.revision();
-    match &row.end {
-        None => {
-            let (cleaning, revision) = replica.node.read(|state| {
-                let cleaning = state.worker(&row.worker).and_then(|worker| worker.cleaning());
-                // The in-memory state is ahead of the rows, so the worker may already be in a later return.
-                (cleaning.filter(|cleaning| cleaning.return_id == row.return_id).cloned(), state.revision())
-            });
-            shown = if cleaning.is_some() { shown.max(revision) } else { shown };
-            open = cleaning;
-        }
-        Some(end) => admitted = find_available_transition(rows, &row.worker, end.ended.revision).await?,
+    if let Some(found) = ReturnReader::new(replica, rows).read(&[(token, worker.clone())]).await?.pop().flatten() {
+        return Ok(found);
     }
 
-    let (now, waiting) = replica
-        .node
-        .read(|state| (replica.node.log_time(state), cleaning_wait_to_proto(state, &row.worker, row.return_id)));
-    let ret = return_to_proto(ReturnParts { row, runs: &runs, open: open.as_ref(), admitted, now });
-    Ok((v1::Return { waiting, ..ret }, shown))
+    if replica.node.read(|state| state.worker(worker).is_none()) {
+        return Err(Refusal::WorkerNotFound { worker: worker.clone() }.into());
+    }
+    let failure = Failure::new(reasons::RETURN_NOT_FOUND, format!("worker {worker} has no return {token}"));
+    Err(failure.about("remuda.v1.Return", name::return_name(worker, token)))
 }
 
-/// Checks whether `worker` became Available in the same log entry that finished its cleaning. `ended` is that entry's
-/// revision. Returns the entry's revision and term if so, and `None` otherwise.
-async fn find_available_transition(
-    rows: &Rows,
-    worker: &WorkerId,
-    ended: Revision,
-) -> Result<Option<(Revision, u64)>, Failure> {
-    let Some(value) = rows.get(row::events_key(ended)).await.map_err(Failure::unreadable)? else { return Ok(None) };
-    for event in row::decode_events(&value).map_err(Failure::unreadable)? {
-        if let EventKind::Worker(moved) = &event.fact
-            && moved.worker == *worker
-            && moved.step == Some(Step::Admit)
-            && moved.to == Some(StateKind::Available)
+/// Reads any number of returns with two requests to the storage thread.
+struct ReturnReader<'a> {
+    replica: &'a Replica,
+    rows: &'a Rows,
+    /// For each log entry whose events have been read, the workers that became Available in it, with the entry's term.
+    admissions: HashMap<Revision, HashMap<WorkerId, u64>>,
+}
+
+impl<'a> ReturnReader<'a> {
+    fn new(replica: &'a Replica, rows: &'a Rows) -> Self {
+        Self { replica, rows, admissions: HashMap::new() }
+    }
+
+    /// Returns each of these returns in protobuf form, with the revision that it reflects. The result has `None` for
+    /// one that the rows lack, or that has been deleted since.
+    async fn read(&mut self, ids: &[(Token, WorkerId)]) -> Result<Vec<Option<(v1::Return, Revision)>>, Failure> {
+        let stored = self.read_rows(ids).await?;
+        let ends = stored.iter().flatten().filter_map(|(row, _)| Some(row.end.as_ref()?.ended.revision));
+        self.read_admissions(ends.collect()).await?;
+
+        Ok(stored.into_iter().map(|stored| stored.map(|(row, runs)| self.to_proto(&row, &runs))).collect())
+    }
+
+    /// Reads the row of each return, and those of its finished runs.
+    async fn read_rows(&self, ids: &[(Token, WorkerId)]) -> Result<Vec<Option<(ReturnRow, Vec<RunRow>)>>, Failure> {
+        // The state is ahead of the rows, so it knows every run that they have.
+        let runs: Vec<Option<Vec<Token>>> = self.replica.node.read(|state| {
+            let runs_of = |id| Some(state.runs_of_return(id)?.take(limits::MAX_CLEANING_RUNS_PER_RETURN).collect());
+            ids.iter().map(|(id, _)| runs_of(*id)).collect()
+        });
+
+        let mut keys = Vec::new();
+        for ((id, worker), runs) in ids.iter().zip(&runs) {
+            keys.push(row::return_key(worker, *id));
+            keys.extend(runs.iter().flatten().map(|run| row::run_key(worker, *id, *run)));
+        }
+        let mut values = self.rows.get_many(keys).await.map_err(Failure::unreadable)?.into_iter();
+
+        let decode = |runs: Option<Vec<Token>>| {
+            let value = values.next().flatten();
+            let Some(runs) = runs else { return Ok(None) };
+            let runs = values.by_ref().take(runs.len()).flatten().map(|value| row::decode_run(&value));
+            let runs = runs.collect::<Result<Vec<_>, _>>()?;
+            Ok(value.map(|value| row::decode_return(&value)).transpose()?.map(|row| (row, runs)))
+        };
+        runs.into_iter().map(decode).collect::<Result<_, row::RowError>>().map_err(Failure::unreadable)
+    }
+
+    /// Adds these log entries to `admissions`.
+    async fn read_admissions(&mut self, mut revisions: BTreeSet<Revision>) -> Result<(), Failure> {
+        revisions.retain(|revision| !self.admissions.contains_key(revision));
+        if revisions.is_empty() {
+            return Ok(());
+        }
+
+        let keys = revisions.iter().map(|revision| row::events_key(*revision)).collect();
+        for (revision, value) in revisions.into_iter().zip(self.rows.get_many(keys).await.map_err(Failure::unreadable)?)
         {
-            return Ok(Some((ended, event.term)));
+            let events = value.map(|value| row::decode_events(&value)).transpose().map_err(Failure::unreadable)?;
+            let admitted = self.admissions.entry(revision).or_default();
+            for event in events.iter().flatten() {
+                if let EventKind::Worker(moved) = &event.fact
+                    && moved.step == Some(Step::Admit)
+                    && moved.to == Some(StateKind::Available)
+                {
+                    admitted.insert(moved.worker.clone(), event.term);
+                }
+            }
         }
+        Ok(())
     }
-    Ok(None)
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    fn to_proto(&self, row: &ReturnRow, runs: &[RunRow]) -> (v1::Return, Revision) {
+        let node = &self.replica.node;
+        let (open, now, waiting, revision) = node.read(|state| {
+            let cleaning = row.end.is_none().then(|| state.worker(&row.worker)?.cleaning()).flatten();
+            // The state is ahead of the rows, so the worker may already be in a later return.
+            let open = cleaning.filter(|cleaning| cleaning.return_id == row.return_id).cloned();
+            let waiting = open.as_ref().and_then(|_| cleaning_wait_to_proto(state, &row.worker, row.return_id));
+            (open, node.log_time(state), waiting, state.revision())
+        });
+        let shown = if open.is_some() { self.rows.revision().max(revision) } else { self.rows.revision() };
 
-    #[test]
-    fn newest_returns_match_a_full_sort() {
-        // A multiplicative hash scatters the tokens. A few occur twice, with different keys.
-        let tokens = (0..500_u64).map(|n| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55);
-        let all: Vec<(u64, Vec<u8>)> =
-            tokens.zip(0_u16..).map(|(token, n)| (token, n.to_be_bytes().to_vec())).collect();
-        let mut sorted = all.clone();
-        sorted.sort_unstable_by(|a, b| b.cmp(a));
-        assert!(sorted.windows(2).any(|pair| pair[0].0 == pair[1].0), "the input must contain a duplicate token");
-        for count in [0, 1, 2, 101, 499, 500, 1_000] {
-            let mut newest = NewestReturns::new(count);
-            all.iter().cloned().for_each(|(token, key)| newest.add(token, key));
-            assert!(newest.kept.len() <= count, "{count}");
-            assert_eq!(newest.into_newest_first(), sorted[..count.min(500)], "{count}");
-        }
+        let ended = row.end.as_ref().map(|end| end.ended.revision);
+        let admitted = ended.and_then(|ended| Some((ended, *self.admissions.get(&ended)?.get(&row.worker)?)));
+        let ret = return_to_proto(ReturnParts { row, runs, open: open.as_ref(), admitted, now });
+        (v1::Return { waiting, ..ret }, shown)
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use remuda_registry::account::Scope;
 use remuda_registry::command::Operation;
-use remuda_registry::limits::OWN_ORDERS_LEVEL;
+use remuda_registry::limits::{ID_BYTES_MAX, OWN_ORDERS_LEVEL};
 use remuda_registry::refusal::Refusal;
 use remuda_registry::worker::Source;
 use remuda_registry::{Command, LogTime, Outcome, SessionId};
@@ -66,6 +66,8 @@ impl WorkerService {
         let selector = found.take("selector", selector::parse(&request.selector));
         let states = state_filter_from_proto(&mut found, "states", &request.states);
         let size = found.page_size("page_size", request.page_size);
+        // The ID is hashed once per pool, under the state's lock.
+        found.require(request.worker_id.len() <= ID_BYTES_MAX, "worker_id", "is too long to be an id");
 
         let paths = request.read_mask.map(|mask| mask.paths).unwrap_or_default();
         for path in paths.iter().filter(|path| !is_path(WORKER_MESSAGE_NAME, path)) {
@@ -73,7 +75,14 @@ impl WorkerService {
         }
 
         let query_text = format!("{states:?} {paths:?}");
-        let query = query_hash(&["workers", &request.parent, &request.selector, &query_text]);
+        let query = query_hash(&[
+            "workers",
+            &request.parent,
+            &request.selector,
+            &request.worker_id,
+            &request.job_id,
+            &query_text,
+        ]);
         let token = self.replica.pages.token_in(&mut found, &request.page_token, query);
         validate_read_options(&mut found, request.read.as_ref());
         let (parent, selector) = found.finish(parent.zip(selector))?;
@@ -90,7 +99,11 @@ impl WorkerService {
 
         let mask = ReadMask::new(WORKER_MESSAGE_NAME, paths.iter().map(String::as_str));
         let list = WorkerList { node, parent: &parent, selector: &selector, states: &states, mask: &mask };
-        let (workers, last) = list.page(&page.rows, page.after.clone(), size).await?;
+        let (workers, last) = if request.worker_id.is_empty() && request.job_id.is_empty() {
+            list.page(&page.rows, page.after.clone(), size).await?
+        } else {
+            list.page_by_ids(&page, &request.worker_id, &request.job_id, size).await?
+        };
         let header = Some(self.replica.page_header(&page, request.read.as_ref()));
         Ok(v1::ListWorkersResponse { header, workers, next_page_token: self.replica.pages.next_token(&page, last) })
     }

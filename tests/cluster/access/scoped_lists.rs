@@ -21,6 +21,8 @@ fn pools_in(response: &impl std::fmt::Debug) -> Vec<&'static str> {
 /// Makes each kind of list for all pools, and checks that it shows exactly the `expected` ones.
 async fn check_lists(client: &Client, expected: &[&str]) -> Result<()> {
     let workers = client.list(v1::ListWorkersRequest { page_size: 1, ..Default::default() }).await?.workers;
+    let with_id = v1::ListWorkersRequest { worker_id: "w".into(), page_size: 1, ..Default::default() };
+    let named_workers = client.list(with_id).await?.workers;
     let returns = client.list(v1::ListReturnsRequest { page_size: 1, ..Default::default() }).await?.returns;
     let waiters = client.list(v1::ListWaitersRequest { page_size: 1, ..Default::default() }).await?.waiters;
     let events = client.request(v1::ListEventsRequest { page_size: 1_000, ..Default::default() }).await?;
@@ -32,6 +34,7 @@ async fn check_lists(client: &Client, expected: &[&str]) -> Result<()> {
     );
     for (list, shown) in [
         ("workers", pools_in(&workers)),
+        ("workers with an ID", pools_in(&named_workers)),
         ("returns", pools_in(&returns)),
         ("waiters", pools_in(&waiters)),
         ("past events", pools_in(&events)),

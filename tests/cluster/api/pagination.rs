@@ -7,6 +7,7 @@ use remuda_client::{Acquire, Client};
 use remuda_wire::v1::event_service_client::EventServiceClient;
 use remuda_wire::v1::worker_service_client::WorkerServiceClient;
 use remuda_wire::v1::{self, worker::State};
+use tokio::io::AsyncReadExt as _;
 use tonic::transport::{Channel, Endpoint};
 use tonic_types::StatusExt as _;
 
@@ -137,6 +138,116 @@ fn filtered_lists_of_ended_jobs_are_complete_at_any_page_size() {
                 ensure!(listed == expected, "{request:?} in pages of {page_size}: {listed:?}");
             }
         }
+        Ok(())
+    });
+}
+
+/// Creates the pools `a` and `b`, each with `count` workers whose first cleaning is still open.
+async fn join_two_pools(client: &Client, count: usize) -> Result<(FakeAgent, Vec<String>)> {
+    for pool in ["a", "b"] {
+        client
+            .write(v1::CreatePoolRequest { pool_id: pool.into(), spec: Some(pool_spec()), ..Default::default() })
+            .await?;
+    }
+    let names = (0..count).flat_map(|number| ["a", "b"].map(|pool| format!("pools/{pool}/workers/w-{number}")));
+    let workers: Vec<_> = names.collect();
+    Ok((FakeAgent::join(client, "two-pools-agent", &workers).await?, workers))
+}
+
+#[test]
+fn workers_are_found_by_their_id_or_their_job() {
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
+        let client = &cluster.client;
+        let (agent, workers) = join_two_pools(client, 2).await?;
+        for (worker, job) in workers.iter().zip(["twin", "twin", "twin", "single"]) {
+            agent.clean(worker).await?;
+            client.acquire_unheld(&Acquire::new(worker.as_str(), job.parse()?)).await?;
+        }
+
+        let cases: [(_, _, _, &[usize]); 7] = [
+            ("", "w-1", "", &[2, 3]),
+            ("pools/b", "w-1", "", &[3]),
+            ("", "w", "", &[]),
+            ("", "", "twin", &[0, 2, 1]),
+            ("pools/b", "", "twin", &[1]),
+            ("", "w-1", "single", &[3]),
+            ("", "", "nosuch", &[]),
+        ];
+        for (parent, worker_id, job_id, expected) in cases {
+            let (parent, worker_id, job_id) = (parent.into(), worker_id.into(), job_id.into());
+            let request = v1::ListWorkersRequest { parent, worker_id, job_id, page_size: 1, ..Default::default() };
+            let listed = client.list(request.clone()).await?.workers;
+            let names: Vec<_> = listed.iter().map(|worker| &worker.name).collect();
+            ensure!(names.iter().copied().eq(expected.iter().map(|at| &workers[*at])), "{request:?}: {names:?}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn returns_are_listed_once_and_newest_first_at_any_page_size() {
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
+        // Finished returns lie between open ones, and one worker has several.
+        let client = &cluster.client;
+        let (agent, workers) = join_two_pools(client, 150).await?;
+        for worker in workers.iter().step_by(29) {
+            agent.clean(worker).await?;
+        }
+        for _ in 0..2 {
+            let (lease, _) = client.acquire_unheld(&Acquire::new(workers[0].as_str(), "job".parse()?)).await?;
+            cluster.begin_return(&lease).await?;
+            agent.clean(&workers[0]).await?;
+        }
+
+        let all = client.list(v1::ListReturnsRequest { page_size: 1_000, ..Default::default() }).await?.returns;
+        ensure!(
+            all.len() == 302
+                && all.is_sorted_by(|one, next| one.name.rsplit('/').next() > next.name.rsplit('/').next())
+        );
+        for ret in all.iter().filter(|ret| ret.ended_revision > 0) {
+            ensure!(ret.receipt.is_some() && ret.steps.last().is_some_and(|step| step.name == "AVAILABLE"), "{ret:?}");
+        }
+        for (parent, page_size) in [("", 7), ("", 250), ("pools/b", 50), (&workers[0], 1), (&workers[0], 2)] {
+            let request = v1::ListReturnsRequest { parent: parent.into(), page_size, ..Default::default() };
+            let listed = client.list(request).await?.returns;
+            let expected = all.iter().map(|ret| &ret.name).filter(|name| name.starts_with(parent));
+            ensure!(listed.iter().map(|ret| &ret.name).eq(expected), "{parent:?} in pages of {page_size}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn printed_list_of_returns_continues_after_its_pages_expire() {
+    with_unchecked_cluster(ClusterOptions { agents: &[], ..ClusterOptions::default() }, async |cluster| {
+        let (_agent, mut workers) = join_two_pools(&cluster.client, 500).await?;
+        let mut agents = Vec::new();
+        for pool in ["a", "b"] {
+            let more: Vec<_> = (0..600).map(|number| format!("pools/{pool}/workers/more-{number}")).collect();
+            agents.push(FakeAgent::join(&cluster.client, &format!("agent-of-{pool}"), &more).await?);
+            workers.extend(more);
+        }
+
+        // The first page does not fit into the pipe, so the command cannot ask for the third before we read on.
+        let terminal = Terminal::of(cluster)?;
+        let mut command = terminal.begin(&["returns", "list", "-o", "json"])?;
+        let first = command.stdout.as_mut().context("the output is piped")?.read_u8().await?;
+        for replica in 0..cluster.replicas.len() {
+            let mut replica = connect(cluster, replica).await?;
+            for _ in 0..MAX_OPEN_LISTINGS {
+                let request = v1::ListWorkersRequest { worker_id: "w-1".into(), page_size: 1, ..Default::default() };
+                replica.list_workers(request).await?;
+            }
+        }
+
+        let output = terminal.end(command).await?;
+        ensure!(output.status == 0, "{}", output.err);
+        let list: serde_json::Value = serde_json::from_str(&format!("{}{}", char::from(first), output.out))?;
+        let returns = list["returns"].as_array().context("a list of returns")?;
+        let mut listed: Vec<_> = returns.iter().filter_map(|ret| ret["worker"].as_str()).collect();
+        listed.sort_unstable();
+        workers.sort_unstable();
+        ensure!(listed == workers, "{} returns of {} workers", listed.len(), workers.len());
         Ok(())
     });
 }

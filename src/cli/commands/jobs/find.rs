@@ -112,7 +112,9 @@ pub(crate) fn split_job_name(name: &str) -> (&str, Option<u64>) {
 pub(crate) async fn list_jobs(client: &Client, query: &JobQuery) -> Result<Vec<JobEntry>, Error> {
     let (name, number) =
         query.name.as_deref().map(split_job_name).map_or((None, None), |(name, number)| (Some(name), number));
-    let mut jobs = if query.failed { Vec::new() } else { list_live_jobs(client, &query.pool).await? };
+    let job_id = name.unwrap_or_default();
+    let mut jobs = if query.failed { Vec::new() } else { list_live_jobs(client, &query.pool, job_id).await? };
+    // A replica of 0.6.0 lists the running jobs of all names.
     jobs.retain(|job| {
         name.is_none_or(|name| name == job.name())
             && number.is_none_or(|number| number == job.number())
@@ -127,7 +129,7 @@ pub(crate) async fn list_jobs(client: &Client, query: &JobQuery) -> Result<Vec<J
     let request = ListEndedJobsRequest {
         page_size: i32::try_from(page_size).unwrap_or_default(),
         parent: query.pool.clone(),
-        job_id: name.unwrap_or_default().to_owned(),
+        job_id: job_id.to_owned(),
         selector: query.team.as_ref().map(|team| format!("{TEAM_LABEL}={team}")).unwrap_or_default(),
         failed: query.failed,
         ..Default::default()
@@ -148,14 +150,15 @@ pub(crate) async fn list_jobs(client: &Client, query: &JobQuery) -> Result<Vec<J
     Ok(jobs)
 }
 
-/// Lists the waiting and running jobs in a pool, or in all pools if `pool` is empty.
-async fn list_live_jobs(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
-    let (mut waiting, mut running) = match live_jobs_in_pool(client, pool).await {
+/// Lists the waiting and running jobs in a pool, or in all pools if `pool` is empty. An empty `job_id` means
+/// jobs of any name.
+async fn list_live_jobs(client: &Client, pool: &str, job_id: &str) -> Result<Vec<JobEntry>, Error> {
+    let (mut waiting, mut running) = match live_jobs_in_pool(client, pool, job_id).await {
         // An account that is limited to some pools has to query each of them separately.
         Err(error) if pool.is_empty() && error.is(reasons::ROLE_MISSING.name) => {
             let mut all = (Vec::new(), Vec::new());
             for pool in names::list_pool_names(client).await? {
-                let (waiting, running) = live_jobs_in_pool(client, &names::full_pool_name(&pool)).await?;
+                let (waiting, running) = live_jobs_in_pool(client, &names::full_pool_name(&pool), job_id).await?;
                 all.0.extend(waiting);
                 all.1.extend(running);
             }
@@ -172,29 +175,30 @@ async fn list_live_jobs(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Er
 /// it holds.
 pub(crate) async fn running_jobs_matching(client: &Client, pool: &str, jobs: &str) -> Option<Vec<String>> {
     let selector = remuda_wire::selector::parse(jobs).ok()?;
-    let running = running_jobs_in_pool(client, pool).await.ok()?;
+    let running = running_jobs_in_pool(client, pool, "").await.ok()?;
     let labels = |job: &JobEntry| job.labels().iter().map(|(key, value)| ((**key).into(), (**value).into())).collect();
     let mut names: Vec<_> = running.iter().filter(|job| selector.matches(&labels(job))).map(JobEntry::name).collect();
     names.sort_unstable();
     Some(names.into_iter().map(str::to_owned).collect())
 }
 
-async fn live_jobs_in_pool(client: &Client, pool: &str) -> Result<(Vec<JobEntry>, Vec<JobEntry>), Error> {
-    let request = ListWaitersRequest { pool: pool.to_owned(), page_size: 1000, ..Default::default() };
+async fn live_jobs_in_pool(client: &Client, pool: &str, job_id: &str) -> Result<(Vec<JobEntry>, Vec<JobEntry>), Error> {
+    let request =
+        ListWaitersRequest { pool: pool.to_owned(), job_id: job_id.to_owned(), page_size: 1000, ..Default::default() };
     let mut waiters = client.list(request).await?.waiters;
     waiters.sort_by_key(crate::output::waiting::queue_sort_key);
-    Ok((waiters.into_iter().map(JobEntry::Waiting).collect(), running_jobs_in_pool(client, pool).await?))
+    Ok((waiters.into_iter().map(JobEntry::Waiting).collect(), running_jobs_in_pool(client, pool, job_id).await?))
 }
 
-async fn running_jobs_in_pool(client: &Client, pool: &str) -> Result<Vec<JobEntry>, Error> {
-    Ok(busy_workers(client, pool).await?.into_iter().filter_map(job_running_on).collect())
-}
-
-async fn busy_workers(client: &Client, pool: &str) -> Result<Vec<Worker>, Error> {
-    let parent = pool.to_owned();
-    let states = vec![worker::State::Busy.into()];
-    let busy = client.list(ListWorkersRequest { parent, states, page_size: 1000, ..Default::default() }).await?;
-    Ok(busy.workers)
+async fn running_jobs_in_pool(client: &Client, pool: &str, job_id: &str) -> Result<Vec<JobEntry>, Error> {
+    let request = ListWorkersRequest {
+        parent: pool.to_owned(),
+        job_id: job_id.to_owned(),
+        states: vec![worker::State::Busy.into()],
+        page_size: 1000,
+        ..Default::default()
+    };
+    Ok(client.list(request).await?.workers.into_iter().filter_map(job_running_on).collect())
 }
 
 fn job_running_on(mut worker: Worker) -> Option<JobEntry> {

@@ -83,7 +83,8 @@ pub(crate) async fn find_default_job(client: &Client) -> Result<WantedJob, Failu
     }
 
     let Some((worker, epoch)) = request.leases.last().cloned() else {
-        let waiters = client.list(ListWaitersRequest { page_size: 1000, ..Default::default() }).await?.waiters;
+        let with_name = ListWaitersRequest { job_id: request.job.clone(), page_size: 1000, ..Default::default() };
+        let waiters = client.list(with_name).await?.waiters;
         let holder = user_at_host();
         let mut own = waiters.into_iter().filter(|waiter| waiter.holder == holder && waiter.job_id == request.job);
         let only = own.next().filter(|_| own.next().is_none());

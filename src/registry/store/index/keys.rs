@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::model::failure_policy::{Culprit, Strikes};
 use crate::model::worker::{Cause, MaintenanceReason, Offer, RetiredReason, StateKind, Worker, WorkerState};
 use crate::needs::{Impediment, OutOfServiceReason};
+use crate::store::job_index::hash_job_name;
 use crate::time::LogTime;
 
 /// The values under which the in-memory indexes list a worker. The index of workers by agent is maintained separately.
@@ -18,6 +19,8 @@ pub(crate) struct WorkerIndexKeys {
     pub(super) idle_checking: bool,
     pub(super) impediment: Option<Impediment>,
     pub(super) frozen: Option<u64>,
+    /// The hash of the running job's ID.
+    pub(super) job: Option<u64>,
     /// The additional index keys of a worker that has failures or is out of service, or `None` for most workers.
     pub(super) rare: Option<Box<FailureIndexKeys>>,
 }
@@ -57,6 +60,7 @@ impl WorkerIndexKeys {
             idle_checking: cleaning.is_some_and(|cleaning| cleaning.cause == Cause::IdleCheck),
             impediment: Impediment::from_worker(worker),
             frozen: cleaning.map(|cleaning| cleaning.generation),
+            job: worker.lease().map(|lease| hash_job_name(lease.job.as_str())),
             rare: if is_in_service_without_failures(worker) { None } else { FailureIndexKeys::from_worker(worker) },
         }
     }

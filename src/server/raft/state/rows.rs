@@ -46,6 +46,7 @@ struct ScanRange {
     from: Vec<u8>,
     until: Vec<u8>,
     limit: usize,
+    direction: Direction,
 }
 
 /// The number of reader threads in this process that still hold their database.
@@ -161,10 +162,19 @@ impl Rows {
     /// # Errors
     /// Returns any RocksDB error.
     pub async fn scan(&self, from: Vec<u8>, until: Vec<u8>, limit: usize) -> io::Result<Vec<Row>> {
-        send_request(&self.held.requests, |reply| {
-            RowRequest::Scan(self.held.number, ScanRange { from, until, limit }, reply)
-        })
-        .await
+        self.scan_range(ScanRange { from, until, limit, direction: Direction::Forward }).await
+    }
+
+    /// Returns the last `limit` rows with `from <= key < until`, in reverse key order.
+    ///
+    /// # Errors
+    /// Returns any RocksDB error.
+    pub(crate) async fn scan_backward(&self, from: Vec<u8>, until: Vec<u8>, limit: usize) -> io::Result<Vec<Row>> {
+        self.scan_range(ScanRange { from, until, limit, direction: Direction::Reverse }).await
+    }
+
+    async fn scan_range(&self, range: ScanRange) -> io::Result<Vec<Row>> {
+        send_request(&self.held.requests, |reply| RowRequest::Scan(self.held.number, range, reply)).await
     }
 }
 
@@ -221,7 +231,15 @@ fn revision_of(snapshot: &Snapshot<'_>) -> io::Result<Revision> {
 fn scan(snapshot: &rocksdb::SnapshotWithThreadMode<'_, DB>, range: ScanRange) -> io::Result<Vec<Row>> {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(range.until);
-    let rows = snapshot.iterator_opt(IteratorMode::From(&range.from, Direction::Forward), options);
+    let start = match range.direction {
+        Direction::Forward => IteratorMode::From(&range.from, Direction::Forward),
+        Direction::Reverse => {
+            options.set_iterate_lower_bound(range.from);
+            IteratorMode::End
+        }
+    };
+
+    let rows = snapshot.iterator_opt(start, options);
     rows.take(range.limit).map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(storage)).collect()
 }
 
@@ -253,6 +271,8 @@ mod tests {
         let page = rows.scan(b"a".to_vec(), b"b".to_vec(), 10).await.unwrap();
         assert_eq!(page, [(b"a1".to_vec(), b"x".to_vec()), (b"a2".to_vec(), b"y".to_vec())]);
         assert_eq!(rows.scan(b"a".to_vec(), b"c".to_vec(), 1).await.unwrap().len(), 1);
+        let backward = rows.scan_backward(b"a2".to_vec(), b"b1".to_vec(), 10).await.unwrap();
+        assert_eq!(backward, [(b"a2".to_vec(), b"y".to_vec())]);
         let later = reader.take().await.unwrap();
         assert_eq!((later.revision(), later.get(b"a2".to_vec()).await.unwrap()), (Revision(6), None));
     }
