@@ -313,6 +313,9 @@ fn hint_for_error(error: &Error) -> Option<&'static str> {
     if error.fact("unreachable") == Some("agent") {
         return Some("check that the worker's host and its agent are running; `remuda worker list` shows their state");
     }
+    if error.fact("unreachable") == Some("full_port") {
+        return Some("run fewer clients at once, or raise the replicas' limit on open files");
+    }
     if error.fact("proxy").is_some() && !error.is(reason::TLS_FAILED) && error.outcome() == Outcome::Absent {
         return Some(
             "check that the proxy can reach the replicas. It is set by --proxy, REMUDA_PROXY or the saved login, and \

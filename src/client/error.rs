@@ -167,6 +167,10 @@ impl Error {
         if let Some(why) = remuda_transport::tls_mismatch(status) {
             return Self::local(reason::TLS_FAILED, Code::Unavailable, Outcome::Absent, why);
         }
+        if let Some(why) = remuda_transport::full_port(status) {
+            let error = Self::local(reason::UNREACHABLE, Code::Unavailable, Outcome::Absent, why);
+            return error.with_fact("unreachable", "full_port");
+        }
 
         let details = status.get_error_details();
         let info = details.error_info().filter(|i| i.domain == DOMAIN);

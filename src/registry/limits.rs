@@ -300,11 +300,14 @@ pub(crate) const WARM_CACHES_MAX: usize = 4;
 /// The maximum number of free workers holding a job's cache that are tested against the job's selector when a worker is
 /// chosen.
 pub(crate) const WARM_WORKERS_MAX: usize = 64;
-/// The maximum number of agent accounts: one for each current host and each host seen within [`AGENT_ACCOUNT_KEPT`].
+/// The maximum number of accounts for agents and their invites. An agent has one while its host is known, and for
+/// [`AGENT_ACCOUNT_KEPT`] afterward.
 pub(crate) const ACCOUNTS_MAX: usize = if cfg!(test) { 20 } else { 100_000 };
-/// The capacity above [`ACCOUNTS_MAX`] that is reserved for other accounts, so that joining hosts cannot stop an
-/// operator from creating one.
+/// The maximum number of other accounts. They have their own limit, so that joining hosts cannot stop an operator from
+/// creating one. Below [`EXACT_LIMITS_LEVEL`], they can also take the room of agents.
 pub(crate) const ACCOUNTS_RESERVED: usize = 1_000;
+/// The feature level from which each kind of account has its own limit, and every refusal names its limit.
+pub(crate) const EXACT_LIMITS_LEVEL: u32 = 9;
 /// The maximum number of pool names or prefixes in an account's scope.
 pub const ACCOUNT_POOLS_MAX: usize = 64;
 /// How long an agent's account is kept after its last session and worker are gone, so that a machine that was off for a

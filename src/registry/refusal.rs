@@ -10,6 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{AccountId, AgentId, JobId, PoolId, RequestId, Revision, SessionId, Token, WaiterId, WorkerId};
+use crate::limits;
 use crate::model::worker::{Cause, StateKind};
 use crate::time::LogTime;
 use crate::violation::Violation;
@@ -198,7 +199,7 @@ pub enum Refusal {
         probe: Arc<str>,
     },
     /// The pool has reached its limit on waiting acquires or on their distinct selectors.
-    #[error("the queue of pool {pool} is full: its limit is {limit}")]
+    #[error("the queue of pool {pool} is full: its limit is {limit} {}", queue_limit_unit(*limit))]
     QueueFull {
         /// The pool whose queue is full.
         pool: PoolId,
@@ -383,7 +384,7 @@ pub enum Refusal {
         account: AccountId,
     },
     /// The cluster has reached its limit on accounts.
-    #[error("the cluster has reached its limit of {limit} accounts")]
+    #[error("the cluster has reached its limit of {limit} accounts{}", account_limit_kind(*limit))]
     TooManyAccounts {
         /// The maximum number of accounts.
         limit: u64,
@@ -541,4 +542,22 @@ fn describe_stale_lease(presented: &Token, current: &Token) -> &'static str {
 /// Formats the current holder for an error message, or returns an empty string if there is none.
 fn format_holder(job: &Option<JobId>) -> String {
     job.as_ref().map_or(String::new(), |job| format!(", held by job {job}"))
+}
+
+/// Says what a limit of a pool's queue counts. A stored refusal has only the number.
+fn queue_limit_unit(limit: u64) -> &'static str {
+    match limit {
+        limits::WAITERS_PER_POOL_MAX => "waiting requests",
+        _ if limit == limits::WAITING_MATCHES_PER_POOL_MAX as u64 => "matches between its selectors and label sets",
+        _ => "distinct selectors",
+    }
+}
+
+/// Says which accounts a limit counts.
+fn account_limit_kind(limit: u64) -> &'static str {
+    match usize::try_from(limit) {
+        Ok(limits::ACCOUNTS_MAX) => " for agents and invites",
+        Ok(limits::ACCOUNTS_RESERVED) => " for people and programs",
+        _ => "",
+    }
 }

@@ -50,6 +50,7 @@ use crate::service::middleware::{CallMiddleware, Party};
 use crate::service::pool::PoolService;
 use crate::service::relay::RelayService;
 use crate::service::worker::WorkerService;
+use crate::transport::connection_limit::Refusals;
 use crate::util::ticks;
 use replica_list::ReplicaList;
 
@@ -182,6 +183,7 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
     let graceful = GracefulShutdown::new();
     let connections = replica.metrics.connections();
     connections.derive_limit();
+    let refusals = Refusals::new();
     let newcomers = Arc::<Newcomers>::default();
     loop {
         let (stream, address) = tokio::select! {
@@ -196,7 +198,10 @@ pub async fn serve(listener: TcpListener, routes: Routes, replica: Arc<Replica>)
             () = replica.closing.cancelled() => break,
         };
         // A client moves to another replica as soon as its connection is closed. In the listen queue it would time out.
-        let Some(counted) = connections.admit(|| newcomers.evict_oldest()).await else { continue };
+        let Some(counted) = connections.admit(|| newcomers.evict_oldest()).await else {
+            refusals.refuse(stream, replica.node.transport().clients.clone(), connections.limit());
+            continue;
+        };
         // A port for both families reports IPv4 clients with IPv6 addresses.
         let address = std::net::SocketAddr::new(address.ip().to_canonical(), address.port());
         let origin = Origin::Port(address, LocalUser::find(address, stream.local_addr()));

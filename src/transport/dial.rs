@@ -42,7 +42,9 @@ use crate::make::{Validity, describe_certificate};
 use crate::pem_file::PemFile;
 use crate::proxy::Proxy;
 use crate::resolve::{Resolved, resolve_host};
-use crate::{AGENT_NAME, Fingerprint, ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider};
+use crate::{
+    AGENT_NAME, FULL_PORT_MESSAGE, Fingerprint, ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider,
+};
 
 /// The timeout for the TLS handshake, after the TCP connection is established. A server can be slow when many clients
 /// connect at once, as after a failover.
@@ -472,6 +474,17 @@ pub fn tls_mismatch(error: &(dyn std::error::Error + 'static)) -> Option<String>
         cause = error.source();
     }
     None
+}
+
+/// Returns the server's explanation if the call failed because its port is full. It has not started the call then.
+pub fn full_port(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    let error = causes.find_map(|error| error.downcast_ref::<h2::Error>()).filter(|error| error.is_go_away())?;
+
+    // The library reveals the text of a GOAWAY frame only in its message.
+    let text = error.to_string();
+    let limit: u64 = text.split_once(FULL_PORT_MESSAGE)?.1.split('"').next()?.parse().ok()?;
+    Some(format!("{FULL_PORT_MESSAGE}{limit}"))
 }
 
 /// A verifier that accepts only the certificate with one fingerprint.

@@ -65,7 +65,9 @@ use rustls::pki_types::ServerName;
 pub use chunks::join_chunks;
 pub use coalesced::CoalescedWrites;
 pub use custom::{ByteStream, connect_with};
-pub use dial::{DialError, Dialer, connect, connect_plain, connect_through, connect_with_guard, tls_mismatch};
+pub use dial::{
+    DialError, Dialer, connect, connect_plain, connect_through, connect_with_guard, full_port, tls_mismatch,
+};
 pub use files::RELOAD_INTERVAL;
 pub use joint_tasks::{JointTasks, own_task};
 pub use listen::{Acceptor, CANCELLED_CALLS, Connection, Protocol, incoming};
@@ -102,6 +104,9 @@ pub struct ReplicaFiles {
 /// The message sent to a client that speaks plaintext to a TLS-only port.
 pub(crate) const TLS_ONLY_MESSAGE: &str = "this port takes TLS only: clients and agents need the cluster's CA (--ca, \
                                    REMUDA_CACERT, the setting `ca`), replicas the section `[tls]`";
+
+/// The text with which a full port refuses a connection. The port's limit follows it.
+pub(crate) const FULL_PORT_MESSAGE: &str = "the client port has reached its connection limit of ";
 
 /// The SHA-256 hash of a certificate, which is used to trust it without a CA.
 pub type Fingerprint = [u8; 32];

@@ -32,7 +32,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use crate::custom::ByteStream;
 use crate::files::{ReloadingFiles, check_replacement_certificate};
 use crate::pem_file::PemFile;
-use crate::{ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider};
+use crate::{FULL_PORT_MESSAGE, ReplicaFiles, TLS_ONLY_MESSAGE, TlsError, error_messages, provider};
 
 /// Limits for accepting connections.
 mod limits {
@@ -45,8 +45,8 @@ mod limits {
     pub(super) const MAX_CONCURRENT_HANDSHAKES: usize = 1_024;
     /// The delay after `accept` fails, for example because too many files are open.
     pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-    /// How long a plaintext client is given to read why it was rejected.
-    pub(super) const PLAINTEXT_REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
+    /// How long a client is given to read why it was rejected.
+    pub(super) const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
     /// The minimum interval between log messages about rejected connections on one port, since clients retry
     /// repeatedly.
     pub(super) const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -274,6 +274,21 @@ impl Acceptor {
         connection
     }
 
+    /// Tells a gRPC client that the port already has `limit` connections, and closes its connection.
+    ///
+    /// No SETTINGS frame comes first. With one, gRPC libraries would count the connection as established, and would
+    /// keep choosing this address over the next.
+    pub async fn reject_as_full(&self, stream: TcpStream, limit: u64) {
+        let rejection = async {
+            let mut connection = self.take(stream).await?;
+            connection.read_u8().await?;
+            let frame = http2_goaway_frame(h2::Reason::REFUSED_STREAM, &format!("{FULL_PORT_MESSAGE}{limit}"));
+            send_and_close(connection, &frame).await
+        };
+        // Ignore errors, because the client may not read the response.
+        let _ = tokio::time::timeout(limits::REJECTION_TIMEOUT, rejection).await;
+    }
+
     /// Performs the TLS handshake over a connection that did not arrive on a port.
     ///
     /// # Errors
@@ -386,38 +401,36 @@ fn finish_config(mut config: ServerConfig, protocol: Protocol) -> Arc<ServerConf
 
 /// Tells a plaintext client, in its own protocol, that it must use TLS.
 async fn reject_plaintext(mut stream: TcpStream) {
+    const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let rejection = async {
         let mut first = [0; 3];
         stream.read_exact(&mut first).await?;
         // The HTTP/2 preface begins with `PRI`, and no HTTP/1 method does.
-        let answer =
-            if first == *b"PRI" { http2_goaway_frames(TLS_ONLY_MESSAGE) } else { http1_bad_request(TLS_ONLY_MESSAGE) };
-        stream.write_all(&answer).await?;
-        stream.shutdown().await?;
-        // Drain the input, because closing a socket with unread data resets it and may discard the response.
-        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+        let answer = if first == *b"PRI" {
+            [&EMPTY_SETTINGS_FRAME[..], &http2_goaway_frame(h2::Reason::INADEQUATE_SECURITY, TLS_ONLY_MESSAGE)].concat()
+        } else {
+            http1_bad_request(TLS_ONLY_MESSAGE)
+        };
+        send_and_close(stream, &answer).await
     };
     // Ignore errors, because the client may not read the response.
-    let _ = tokio::time::timeout(limits::PLAINTEXT_REJECTION_TIMEOUT, rejection).await;
+    let _ = tokio::time::timeout(limits::REJECTION_TIMEOUT, rejection).await;
 }
 
-/// Builds an HTTP/2 SETTINGS frame followed by a GOAWAY with `INADEQUATE_SECURITY`, which tells the client that none of
-/// its calls were started.
-fn http2_goaway_frames(reason: &str) -> Vec<u8> {
-    const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    const GOAWAY_HEADER_AFTER_LENGTH: [u8; 6] = [7, 0, 0, 0, 0, 0];
-    const GOAWAY_LAST_STREAM_AND_ERROR_CODE: [u8; 8] = [0, 0, 0, 0, 0, 0, 0, 0xc];
-    let length = u32::try_from(GOAWAY_LAST_STREAM_AND_ERROR_CODE.len() + reason.len())
-        .expect("the short reason fits in an HTTP/2 frame")
-        .to_be_bytes();
-    [
-        &EMPTY_SETTINGS_FRAME[..],
-        &length[1..],
-        &GOAWAY_HEADER_AFTER_LENGTH,
-        &GOAWAY_LAST_STREAM_AND_ERROR_CODE,
-        reason.as_bytes(),
-    ]
-    .concat()
+async fn send_and_close(mut stream: impl AsyncRead + AsyncWrite + Unpin, response: &[u8]) -> io::Result<()> {
+    stream.write_all(response).await?;
+    stream.shutdown().await?;
+    // Drain the input, because closing a socket with unread data resets it and may discard the response.
+    tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.map(drop)
+}
+
+/// Builds an HTTP/2 GOAWAY frame, which tells the client that none of its calls were started.
+fn http2_goaway_frame(code: h2::Reason, reason: &str) -> Vec<u8> {
+    const HEADER_AFTER_LENGTH: [u8; 6] = [7, 0, 0, 0, 0, 0];
+    const LAST_STREAM: [u8; 4] = [0; 4];
+    let payload = [&LAST_STREAM[..], &u32::from(code).to_be_bytes(), reason.as_bytes()].concat();
+    let length = u32::try_from(payload.len()).expect("the short reason fits in an HTTP/2 frame").to_be_bytes();
+    [&length[1..], &HEADER_AFTER_LENGTH, &payload].concat()
 }
 
 fn http1_bad_request(reason: &str) -> Vec<u8> {

@@ -523,7 +523,7 @@ reasons! {
         "The join token has reached its maximum number of uses, or the agent was removed after the token was created."
         "Make another join token with `remuda account create NAME --role join`."
     TOO_MANY_ACCOUNTS(TooManyAccounts) Cluster FailedPrecondition Absent 0
-        "The cluster has reached the maximum number of accounts."
+        "The cluster has 100,000 accounts for agents and invites, or 1,000 for people and programs."
         "Remove accounts that are not used any more."
     TOKEN_REVOKED(TokenRevoked) Request FailedPrecondition Absent 0
         "The account cannot be created with this access token, because the token was revoked or has expired."

@@ -1,7 +1,7 @@
 //! Applies the commands that create and remove accounts, including the accounts of joining agents.
 //!
-//! Expired accounts are kept so that a caller can be told why its token is refused. They are deleted when the table is
-//! full. The server authorizes these commands before it proposes them.
+//! Expired accounts are kept so that a caller can be told why its token is refused. They are deleted when a limit is
+//! reached. The server authorizes these commands before it proposes them.
 //!
 //! # Invariants
 //!
@@ -233,19 +233,36 @@ impl Entry<'_> {
         }
     }
 
-    /// Makes room for a new account by deleting expired ones if the account table is full, and fails if none has
+    /// Makes room for a new account by deleting expired ones if its limit is reached, and fails if too few have
     /// expired. This changes the state, so the caller must not refuse the command afterward.
     pub(super) fn make_room_for_account(&mut self, role: Role) -> Result<(), Refusal> {
-        let limit = limits::ACCOUNTS_MAX + if role == Role::Agent { 0 } else { limits::ACCOUNTS_RESERVED };
-        if self.state.accounts.len() < limit {
+        let has_own_limit = self.has_feature_level(limits::EXACT_LIMITS_LEVEL);
+        let (all, others) = (self.state.accounts.len(), self.state.index.other_accounts);
+        // A cluster can have too many other accounts from before their limit. Those keep taking the room of agents.
+        let of_hosts = all - others.min(limits::ACCOUNTS_RESERVED);
+        let (count, limit) = match (has_own_limit, role.is_per_host()) {
+            (true, true) => (of_hosts, limits::ACCOUNTS_MAX),
+            // Earlier invites may have taken some of the reserve.
+            (true, false) => (others.max(all.saturating_sub(limits::ACCOUNTS_MAX)), limits::ACCOUNTS_RESERVED),
+            (false, _) if role == Role::Agent => (all, limits::ACCOUNTS_MAX),
+            (false, _) => (all, limits::ACCOUNTS_MAX + limits::ACCOUNTS_RESERVED),
+        };
+        if count < limit {
             return Ok(());
         }
+
+        let needed = if has_own_limit { count + 1 - limit } else { 1 };
+        let makes_room = |id: &&AccountId| {
+            let is_same_kind = |account: &Account| account.role.is_per_host() == role.is_per_host();
+            !has_own_limit || self.state.accounts.get(id).is_some_and(is_same_kind)
+        };
         let now = self.now();
-        let expired = self.state.index.account_ends.iter().take_while(|(at, _)| *at <= now);
-        let expired: Vec<_> = expired.map(|(_, id)| id.clone()).take(limits::TRIM_ROWS_MAX).collect();
-        if expired.is_empty() {
+        let expired = self.state.index.account_ends.iter().take_while(|(at, _)| *at <= now).map(|(_, id)| id);
+        let expired: Vec<_> = expired.filter(makes_room).take(needed.max(limits::TRIM_ROWS_MAX)).cloned().collect();
+        if expired.len() < needed {
             return Err(Refusal::TooManyAccounts { limit: limit as u64 });
         }
+
         for id in expired {
             self.delete_account(&id);
         }

@@ -249,7 +249,12 @@ fn check_source(worker: &Worker, operation: &Operation, actor: &str, feature_lev
     }
     let is_order = matches!(operation, Cordon | Drain { .. } | Maintain { .. } | Hold { .. } | Retire { .. });
     if is_order && !worker.has_room_for_order(source, actor, feature_level) {
-        violations.add("source", "the worker already has too many orders; undo some of them".to_owned());
+        let problem = if feature_level < limits::EXACT_LIMITS_LEVEL {
+            "already has too many orders; undo some of them".to_owned()
+        } else {
+            format!("has reached its limit of {} obligations; undo some orders", limits::OBLIGATIONS_PER_WORKER_MAX)
+        };
+        violations.add("source", format!("the worker {problem}"));
     }
     violations.into_result()
 }

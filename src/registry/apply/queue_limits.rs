@@ -49,7 +49,11 @@ impl Entry<'_> {
             let fits_matches =
                 self.has_queue_room(limits::WAITING_MATCHES_PER_POOL_MAX, matches, || count_matches(own_queues()));
             if !(fits_selector && fits_matches) {
-                return queue_full(selectors);
+                return queue_full(match (self.has_feature_level(limits::EXACT_LIMITS_LEVEL), fits_selector) {
+                    (true, true) => limits::WAITING_MATCHES_PER_POOL_MAX,
+                    (true, false) => limits::WAITING_SELECTORS_PER_POOL_MAX,
+                    (false, _) => selectors,
+                });
             }
         }
 

@@ -35,6 +35,13 @@ pub enum Role {
     Hosts,
 }
 
+impl Role {
+    /// Returns `true` for the roles of agents and their invites, whose number grows with the fleet.
+    pub(crate) const fn is_per_host(self) -> bool {
+        matches!(self, Self::Agent | Self::Join)
+    }
+}
+
 /// An account that can authenticate to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {

@@ -65,6 +65,8 @@ pub(crate) struct Index {
     pub(crate) client_ends: BTreeSet<(LogTime, ClientId)>,
     /// The accounts that expire, ordered by expiry time.
     pub(crate) account_ends: BTreeSet<(LogTime, AccountId)>,
+    /// The number of accounts other than those of agents and invites.
+    pub(crate) other_accounts: usize,
     /// The job keys that are not blocked, ordered by expiry time.
     pub(crate) job_key_ends: BTreeSet<(LogTime, JobKeyId)>,
     /// The suspended probes of all pools.

@@ -207,6 +207,7 @@ impl State {
             }
         }
 
+        index.other_accounts = self.accounts.iter().filter(|(_, account)| !account.role.is_per_host()).count();
         index.build_from_workers(self.workers.iter())?;
         for (id, caches) in self.warm.iter() {
             let worker = self.workers.get(id).ok_or_else(|| format!("caches belong to unknown worker {id}"))?;

@@ -7,6 +7,9 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use remuda_transport::Acceptor;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 
 use crate::util::descriptors;
 
@@ -14,6 +17,10 @@ use crate::util::descriptors;
 const MAX_CONNECTIONS: usize = 100_000;
 /// The minimum interval between warnings that connections are being refused.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of refused clients that are told the reason at a time. They use the replica's reserved descriptors.
+const MAX_EXPLANATIONS: usize = 16;
+/// The minimum time for which an explanation counts toward [`MAX_EXPLANATIONS`], which limits the rate of handshakes.
+const MIN_EXPLANATION_TIME: Duration = Duration::from_millis(100);
 
 /// The count and the limit of the client port's connections. Clones share their state.
 #[derive(Clone, Default)]
@@ -84,6 +91,24 @@ impl ClientConnections {
             );
         }
         None
+    }
+}
+
+/// Tells the clients that a full port refuses why it does.
+pub(crate) struct Refusals(Arc<Semaphore>);
+
+impl Refusals {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Semaphore::new(MAX_EXPLANATIONS)))
+    }
+
+    /// Closes a connection, after naming the port's `limit` unless too many others are being refused.
+    pub(crate) fn refuse(&self, stream: TcpStream, acceptor: Acceptor, limit: u64) {
+        let Ok(permit) = Arc::clone(&self.0).try_acquire_owned() else { return };
+        tokio::spawn(async move {
+            tokio::join!(acceptor.reject_as_full(stream, limit), tokio::time::sleep(MIN_EXPLANATION_TIME));
+            drop(permit);
+        });
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use anyhow::{Context as _, Result, ensure};
 use procfs::process::FDTarget;
-use remuda_client::Client;
+use remuda_client::{CallOptions, Client};
 use remuda_wire::v1;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -50,6 +50,7 @@ fn running_job_keeps_one_connection() {
 #[test]
 fn full_leader_refuses_connections_at_once_and_reports_it() {
     const LIMIT: u32 = 150;
+    const SETTINGS_FRAME_TYPE: u8 = 4;
     with_cluster(ClusterOptions { agents: &[1], ..ClusterOptions::default() }, async |cluster| {
         let leader = cluster.leader(None).await?;
         let pid = Pid::from_raw(cluster.replicas[leader].pid().context("the leader runs")?.try_into()?);
@@ -62,7 +63,9 @@ fn full_leader_refuses_connections_at_once_and_reports_it() {
             let mut connection = TcpStream::connect(&address).await?;
             connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await?;
             // A replica that accepts the connection sends its settings.
-            let is_accepted = matches!(tokio::time::timeout(limits::WAIT, connection.read(&mut [0])).await?, Ok(1));
+            let mut frame = [0; 4];
+            let read = tokio::time::timeout(limits::WAIT, connection.read_exact(&mut frame)).await?;
+            let is_accepted = read.is_ok() && frame[3] == SETTINGS_FRAME_TYPE;
             connections.push(connection);
             anyhow::Ok(is_accepted)
         };
@@ -73,6 +76,17 @@ fn full_leader_refuses_connections_at_once_and_reports_it() {
         }
         ensure!(counter(cluster, leader, "remuda_client_connection_limit")? == f64::from(LIMIT));
         ensure!(counter(cluster, leader, "remuda_client_connections_refused_total")? >= 1.0);
+
+        until("a refusal that names the limit", limits::WAIT, async || {
+            while connect().await? {}
+            let options = CallOptions::once(limits::WAIT);
+            let response =
+                Client::fixed([cluster.endpoint(leader)])?.request_with(options, v1::GetTimeRequest {}).await;
+            let Err(error) = response else { return Ok(None) };
+            ensure!(error.message().contains("its connection limit of 150") && error.is_transient(), "{error:?}");
+            Ok(Some(()))
+        })
+        .await?;
 
         Terminal::of(cluster)?.ok(&["run", "--", "true"]).await?;
         let follower = Client::fixed([cluster.endpoint((leader + 1) % 3)])?;

@@ -22,6 +22,7 @@ from remuda.errors import TLS_FAILED, TLS_ONLY, UNREACHABLE, error, invalid
 # The timeouts in seconds for fetching an agent's certificate, and for a diagnosis, which delays trying the next replica.
 HANDSHAKE_TIMEOUT = 2.0
 DIAGNOSIS_TIMEOUT = 0.5
+FULL_PORT = re.compile(r"the client port has reached its connection limit of \d+")
 PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----(.+?)-----END CERTIFICATE-----", re.DOTALL)
 
 
@@ -119,17 +120,18 @@ async def diagnose_tls_failure(
 ) -> str | None:
     """Explain a failed connection if only one side uses TLS or the handshake fails. Otherwise return None.
 
-    Raise `Unavailable` if the proxy opens no tunnel.
+    Raise `Unavailable` if the proxy opens no tunnel, or if the replica's port is full.
     """
+    response = ""
     try:
         if roots:
             context = _context_trusting(roots)
             context.check_hostname = check_hostname
             if not proxy:
-                await wait_for(_peer_certificate(peer, context), DIAGNOSIS_TIMEOUT)
+                response = await wait_for(_first_response(peer, None, context), DIAGNOSIS_TIMEOUT)
             elif not await wait_for(_offers_http2(peer, context, proxy), DIAGNOSIS_TIMEOUT):
                 return "HTTP/2 is not available: if the proxy inspects TLS, exempt this address"
-        elif TLS_ONLY in await wait_for(_plain_text_response(peer, proxy), DIAGNOSIS_TIMEOUT):
+        elif TLS_ONLY in (response := await wait_for(_first_response(peer, proxy), DIAGNOSIS_TIMEOUT)):
             return f"{TLS_ONLY}: pass the cluster's CA as `ca`, or set REMUDA_CACERT"
     except ssl.SSLCertVerificationError as exc:
         return f"its certificate is not accepted: {exc.verify_message}"
@@ -138,6 +140,9 @@ async def diagnose_tls_failure(
         return "it speaks plain text, not TLS" if is_plain else f"the TLS handshake failed: {exc.reason}"
     except (OSError, asyncio.TimeoutError):
         pass
+
+    if full := FULL_PORT.search(response):
+        raise error(UNREACHABLE, f"{peer}: {full.group()}", StatusCode.UNAVAILABLE)
     return None
 
 
@@ -174,10 +179,11 @@ async def _offers_http2(peer: str, context: ssl.SSLContext, proxy: Proxy) -> boo
         writer.transport.abort()
 
 
-async def _plain_text_response(peer: str, proxy: Proxy | None) -> str:
-    """Send an unencrypted HTTP request to `peer`, and return the start of its response."""
+async def _first_response(peer: str, proxy: Proxy | None, context: ssl.SSLContext | None = None) -> str:
+    """Send an HTTP request to `peer`, and return the start of its response. Only a direct connection uses `context`."""
     host, _, port = peer.rpartition(":")
-    reader, writer = await (proxy.open_tunnel(peer) if proxy else asyncio.open_connection(host.strip("[]"), int(port)))
+    opening = proxy.open_tunnel(peer) if proxy else asyncio.open_connection(host.strip("[]"), int(port), ssl=context)
+    reader, writer = await opening
     try:
         writer.write(b"GET / HTTP/1.1\r\n\r\n")
         return (await reader.read(1024)).decode("ascii", "replace")

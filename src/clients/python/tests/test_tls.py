@@ -1,11 +1,15 @@
 """Tests TLS against a real cluster that requires it."""
 
+import asyncio
+import resource
+import socket
 from pathlib import Path
 
 import pytest
 
 import remuda
 from remuda._endpoints import Endpoints
+from remuda._tls import diagnose_tls_failure
 from remuda_testbed import Dev
 
 
@@ -68,3 +72,17 @@ def test_unusable_ca_file_is_rejected(tmp_path):
 def test_https_endpoints_are_accepted_with_a_ca():
     assert Endpoints(["https://a:1", "b:1", "c"], secure=True).all == ["a:1", "b:1", "c:80"]
     assert Endpoints(["https://a", "https://[::1]/"], secure=True).all == ["[::1]:443", "a:443"]
+
+
+@pytest.mark.usefixtures("executable")
+def test_diagnosis_names_the_limit_of_a_full_port():
+    with Dev(workers=1) as dev:
+        # A quarter of so few files is left for connections.
+        resource.prlimit(dev.children("replica")[0]["pid"], resource.RLIMIT_NOFILE, (400, 400))
+        peer = dev.endpoints[0].removeprefix("http://")
+        host, _, port = peer.rpartition(":")
+        for _ in range(100):
+            dev.enter_context(socket.create_connection((host, int(port)))).sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+
+        with pytest.raises(remuda.Unavailable, match="connection limit of 100"):
+            asyncio.run(diagnose_tls_failure(peer, None, check_hostname=True))

@@ -39,6 +39,33 @@ fn agent_accounts_leave_room_for_other_accounts() {
 }
 
 #[test]
+fn other_accounts_have_their_own_limit() {
+    let mut group = Group::new(PoolSpec::default());
+    group.checked = false;
+    group.ok(create_bot(|bot| bot.lifetime = Some(Millis::secs(1))));
+    for number in 1..limits::ACCOUNTS_RESERVED {
+        group.ok(create(&format!("user-{number}"), Role::Client));
+    }
+
+    let refusal = group.run(create("late", Role::Viewer)).expect_err("the limit is reached");
+    assert_eq!(refusal.to_string(), "the cluster has reached its limit of 1000 accounts for people and programs");
+
+    // Agents and their invites keep all of their room.
+    group.ok(create("invite", Role::Join));
+    for number in 1..limits::ACCOUNTS_MAX {
+        group.ok(create(&format!("agents/agent-{number}"), Role::Agent));
+    }
+    assert!(group.run(create("another-invite", Role::Join)).is_err());
+
+    group.reload();
+    group.wait(Millis::secs(1));
+    assert!(group.run(create("agents/late", Role::Agent)).is_err(), "an expired client makes no room for an agent");
+    group.ok(create("late", Role::Viewer));
+    assert!(group.run(create("later", Role::Viewer)).is_err());
+    group.state.check().unwrap();
+}
+
+#[test]
 fn removed_agent_cannot_rejoin_with_older_join_account() {
     let mut group = Group::new(PoolSpec::default());
     let agent = AccountId::from("agents/a1");
@@ -106,9 +133,11 @@ fn expired_token_stays_invalid_after_its_account_is_deleted_to_make_room() {
     group.ok(brief());
     group.wait(Millis::secs(1));
     assert_eq!(group.run(brief()), refused);
-    for number in 0..=limits::ACCOUNTS_MAX {
-        let _ = group.run(create(&format!("agents/agent-{number}"), Role::Agent));
+    group.checked = false;
+    for number in 0..limits::ACCOUNTS_RESERVED {
+        group.ok(create(&format!("user-{number}"), Role::Client));
     }
+    group.checked = true;
     assert!(group.state.account(&"bot".into()).is_none(), "the expired account was deleted");
     assert_eq!(group.run(brief()), refused);
 }

@@ -51,7 +51,9 @@ fn upgraded_pool_takes_twenty_thousand_hosts_and_bounds_its_queues() {
     for number in 0..limits::WAITING_MATCHES_PER_POOL_MAX / 20_000 {
         wait_for(&format!("other-{number}")).expect("the queues have room");
     }
-    assert_eq!(wait_for("one-more").expect_err("the queues are full").code(), RefusalCode::QueueFull);
+    let refusal = wait_for("one-more").expect_err("the queues are full");
+    assert_eq!(refusal.code(), RefusalCode::QueueFull);
+    assert!(refusal.to_string().contains("its limit is 2000000 matches"), "{refusal}");
     wait_for("other-0").expect("a selector that is already queued needs no room");
 }
 

@@ -28,12 +28,15 @@ impl State {
     pub(crate) fn put_account(&mut self, id: &AccountId, account: Account) {
         self.remove_account(id);
         self.index.account_ends.extend(account.expires_at.map(|at| (at, id.clone())));
+        self.index.other_accounts += usize::from(!account.role.is_per_host());
         self.accounts.put(id.clone(), account);
     }
 
     pub(crate) fn remove_account(&mut self, id: &AccountId) {
         self.teams.remove(id);
-        if let Some(at) = self.accounts.remove(id).and_then(|account| account.expires_at) {
+        let Some(account) = self.accounts.remove(id) else { return };
+        self.index.other_accounts -= usize::from(!account.role.is_per_host());
+        if let Some(at) = account.expires_at {
             self.index.account_ends.remove(&(at, id.clone()));
         }
     }
