@@ -170,6 +170,17 @@ impl Project {
         u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes")).max(1)
     }
 
+    /// Returns the name of the worker that got this checkout's previous job, if it is known and fits in a label.
+    pub(crate) fn previous_worker(&self) -> Option<String> {
+        let name = fs::read_to_string(index_file(&self.top)?.with_extension("worker")).ok();
+        name.filter(|name| !name.is_empty() && remuda_wire::selector::is_value(name))
+    }
+
+    pub(crate) fn set_previous_worker(&self, name: &str) {
+        // Without the record, the next job may go to a worker on which it starts empty.
+        let _ = index_file(&self.top).map(|index| fs::write(index.with_extension("worker"), name));
+    }
+
     /// Takes a snapshot of the files to upload.
     pub(crate) fn list_files(&self) -> Result<Listing, Failure> {
         let warnings = CopyErrors::default();

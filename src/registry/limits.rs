@@ -243,6 +243,8 @@ pub const OWN_ORDERS_LEVEL: u32 = 9;
 pub const IDLE_HEALTH_LEVEL: u32 = 9;
 /// The feature level from which jobs are isolated from their host, and a worker that cannot do that stays out of service.
 pub const ISOLATION_LEVEL: u32 = 9;
+/// The feature level from which a job prefers the worker of its checkout's previous job.
+pub(crate) const PREVIOUS_WORKER_LEVEL: u32 = 9;
 /// The feature level at which an account's jobs end with it, and agents tell a restored cluster about their workers.
 pub const REVOCATIONS_LEVEL: u32 = 9;
 /// The reason that is recorded for the jobs that end with their account.

@@ -62,6 +62,7 @@ pub use remuda_registry::RESET_CACHES_LABEL;
 pub use remuda_registry::lease::{LOCAL_COMMAND_LABEL, REMOTE_COMMAND_LABEL};
 pub use remuda_registry::limits::{CLASSES_PER_LARGE_POOL_MAX, FEATURE_LEVEL_MIN, UNREAD_RESULTS_MAX};
 pub use remuda_registry::sharing::MAKE_WAY_ACTOR;
+pub use remuda_registry::warm::PREVIOUS_WORKER_LABEL;
 #[doc(hidden)]
 pub use remuda_registry::{
     job::REPLACES_LEASE_LABEL, plan::CALLBACK_CHECK, plan::FOLDERS_CHECK, plan::ISOLATION_CHECK,

@@ -49,6 +49,7 @@ use crate::commands::worker::user_at_host;
 use crate::error::Failure;
 use crate::names;
 use crate::output::waiting;
+use crate::project::Project;
 use crate::signals::TerminationSignals;
 use crate::state::lease_file::LeaseFileGuard;
 use crate::state::shell_leases;
@@ -197,6 +198,11 @@ pub(super) async fn acquire_worker(
     }
     if wanted.is_for_one_command && request.job_labels.len() < caches::MAX_CLIENT_LABELS {
         request.job_labels.insert(remuda_wire::REMOTE_COMMAND_LABEL.to_owned(), "true".to_owned());
+    }
+    if let Some(worker) = files.project().and_then(Project::previous_worker)
+        && request.job_labels.len() < caches::MAX_CLIENT_LABELS
+    {
+        request.job_labels.insert(remuda_wire::PREVIOUS_WORKER_LABEL.to_owned(), worker);
     }
 
     let acquire = async |asked: &_| client.acquire_reachable(asked, |_| ()).await;

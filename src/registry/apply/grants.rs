@@ -26,7 +26,7 @@ use crate::model::request::Record;
 use crate::model::worker::{Offer, StateKind, Step, WorkerState};
 use crate::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::scheduling::affinity::{CacheId, WARM, cache_name};
+use crate::scheduling::affinity::{CacheId, PREVIOUS_WORKER_LABEL, WARM, cache_name};
 use crate::scheduling::cache_resets::RESET_CACHES_LABEL;
 use crate::scheduling::selector::{Labels, Selector};
 use crate::scheduling::sharing::FairShareRank;
@@ -73,8 +73,12 @@ impl Entry<'_> {
             return self.state.is_free_for(&id, selector, place).then(|| vec![id]);
         }
         if let Some(cache) = CacheId::for_job(self.state, pool, spec, &acquire.job_labels).filter(|_| count == 1) {
-            let warm =
-                self.state.workers_with_cache(pool, cache).find(|id| self.state.is_free_for(id, selector, place));
+            let previous = acquire.job_labels.get(PREVIOUS_WORKER_LABEL);
+            let previous = previous.filter(|_| self.has_feature_level(limits::PREVIOUS_WORKER_LEVEL));
+            let previous = previous.map(|name| WorkerId { pool: pool.clone(), name: Arc::from(&**name) });
+            let previous = previous.filter(|id| self.state.has_cache(id, cache));
+            let is_free = |id: &WorkerId| self.state.is_free_for(id, selector, place);
+            let warm = previous.into_iter().chain(self.state.workers_with_cache(pool, cache)).find(is_free);
             if let Some(id) = warm {
                 return Some(vec![self.state.intern_worker_id(&id)]);
             }

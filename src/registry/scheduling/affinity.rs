@@ -27,6 +27,9 @@ pub const TEAM_LABEL: &str = "team";
 /// The job label that identifies the job's container image. The client sets it.
 pub const IMAGE_LABEL: &str = "image";
 
+/// The job label that names the worker of the checkout's previous job, which alone has a working directory to reuse.
+pub const PREVIOUS_WORKER_LABEL: &str = "remuda/previous-worker";
+
 /// The reason recorded in the event for a new lease if the worker recently had the job's cache.
 pub const WARM: &str = "warm";
 

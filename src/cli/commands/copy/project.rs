@@ -134,6 +134,7 @@ impl JobFiles {
             return Ok(None);
         };
         listing.stop_copying();
+        project.set_previous_worker(lease.worker().bare());
 
         let began = Instant::now();
         let progress = Arc::new(Progress::default());

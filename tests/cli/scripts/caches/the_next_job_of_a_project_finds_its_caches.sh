@@ -9,6 +9,11 @@ count='mkdir -p ~/.cache/tool; echo >> ~/.cache/tool/runs; wc -l < ~/.cache/tool
 for _ in {1..6}; do run . -- sh -c "$count"; run ../blog -- sh -c "$count"; done | xargs
 #> 1 1 2 2 3 3 4 4 5 5 6 6
 
+## a job returns to the worker of the previous one, although another with its caches was used later
+echo '*.o' > .gitignore; run . --pool default/w-1 -- true; run . --pool default/w-2 -- touch a.o; run --pool default/w-1 -- true
+run . -- ls -m
+#> README, a.o
+
 ## caches stay, and credentials go
 run . -- sh -c 'cd; mkdir -p .cargo/registry .m2/repository .npm .ssh
   touch .cargo/registry/a .cargo/credentials.toml .m2/repository/b .m2/settings.xml .npm/c .npmrc .ssh/id .netrc'
