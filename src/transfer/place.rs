@@ -278,7 +278,7 @@ fn move_replacing(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result
 }
 
 /// Copies a file's contents into the existing file at `to`, or into a new one.
-fn overwrite_file(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result<()> {
+pub(super) fn overwrite_file(from: &Path, to: &Path, new_metadata: &Metadata) -> io::Result<()> {
     let is_new = fs::symlink_metadata(to).is_err();
     let (source, target) = (File::open(from)?, File::create(to)?);
     let written = copy_content(&source, &target, new_metadata.len());

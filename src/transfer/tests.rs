@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, sym
 use std::sync::{Arc, Mutex};
 
 use remuda_wire::agent::v1::copy_part::Part;
-use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, CopyDone, FileKind};
+use remuda_wire::agent::v1::{CopiedData, CopiedEnd, CopiedFile, CopyDone, CopyPart, FileKind};
 
 use super::*;
 
@@ -18,6 +18,10 @@ fn report() -> (Report, Arc<Mutex<Vec<String>>>) {
     let lines = Arc::new(Mutex::new(Vec::new()));
     let messages = Arc::clone(&lines);
     (Report::new(move |line| messages.lock().unwrap().push(line)), lines)
+}
+
+fn encode_part(part: Part, stream: &mut Vec<u8>) {
+    parts::write_message(stream, &CopyPart { part: Some(part) }).unwrap();
 }
 
 fn sent(sources: &[&Path]) -> (Vec<u8>, Vec<String>) {
@@ -228,7 +232,7 @@ fn an_unnamed_symlink_is_not_read_as_a_directory() {
     let link = CopiedFile { kind: FileKind::Link.into(), target, ..CopiedFile::default() };
     let mut stream = Vec::new();
     for part in [Part::Begin(link), Part::End(CopiedEnd::default()), Part::Done(CopyDone {})] {
-        parts::encode_part(part, &mut stream);
+        encode_part(part, &mut stream);
     }
 
     let (mut report, _) = report();
@@ -358,7 +362,7 @@ fn truncated_or_invalid_stream_changes_nothing() {
         ],
     ] {
         let mut bytes = Vec::new();
-        stream.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
+        stream.into_iter().for_each(|part| encode_part(part, &mut bytes));
         fails(&bytes);
     }
 
@@ -366,7 +370,7 @@ fn truncated_or_invalid_stream_changes_nothing() {
     let mut bytes = Vec::new();
     let names =
         [begin("d", FileKind::Folder, ""), begin("s", FileKind::Same, "../../source/same"), end(), end(), done()];
-    names.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
+    names.into_iter().for_each(|part| encode_part(part, &mut bytes));
     let (mut failures, _) = report();
     receive(&target, &bytes[..], &mut failures).unwrap();
     assert_eq!((failures.failures(), listed(&path("new")).len()), (1, 0));
@@ -387,7 +391,7 @@ fn a_path_that_is_too_long_keeps_nothing_else_from_being_copied() {
     stream.extend((0..depth).map(|_| end()));
     stream.extend([begin("f", FileKind::File), end(), end(), Part::Done(CopyDone {})]);
     let mut bytes = Vec::new();
-    stream.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
+    stream.into_iter().for_each(|part| encode_part(part, &mut bytes));
     let (mut failures, messages) = report();
     let target = Target { path: temp_dir.path().join("new"), into_folder: false, confined: true };
     receive(&target, &bytes[..], &mut failures).unwrap();
@@ -405,7 +409,7 @@ fn a_stream_gets_zeros_for_holes() {
     ];
     let mut bytes = Vec::new();
     let mut to = Vec::new();
-    parts.into_iter().for_each(|part| parts::encode_part(part, &mut bytes));
+    parts.into_iter().for_each(|part| encode_part(part, &mut bytes));
     receive_into(&mut to, &bytes[..], &mut report().0).unwrap();
     assert_eq!(to, b"\0\0\0abc\0\0");
 }
