@@ -32,9 +32,9 @@ echo '!/out/' > .remudaignore; remuda run . -- find . -name '*.key' | sort | xar
 
 ## an exception sends an ignored file only if it names that file or an ignored parent
 mkdir -p src wheels/.git; touch src/{.env,a.c} .env.test wheels/{a.whl,.git/config}; printf '.env*\nwheels/\n' > .gitignore
-printf '%s\n' '/*' '!/src/' '!.env*' '!.env' > .remudaignore; sent() { remuda run . --no-cache -- find . -type f | sort | xargs; }; sent
+printf '%s\n' '/*' '!/src/' '!.env*' '!.env' > .remudaignore; uploaded() { remuda run . --no-cache -- find . -type f | sort | xargs; }; uploaded
 #> ./src/a.c
-printf '%s\r\n' '!.env.test' '!/wheels/' '!src/.env' >> .remudaignore; sed -i 's/\r*$/\r/' .remudaignore; sent; rm -rf .git; sent
+printf '%s\r\n' '!.env.test' '!/wheels/' '!src/.env' >> .remudaignore; sed -i 's/\r*$/\r/' .remudaignore; uploaded; rm -rf .git; uploaded
 #> ./.env.test ./src/.env ./src/a.c ./wheels/a.whl
 #> ./.env.test ./src/.env ./src/a.c ./wheels/a.whl
 
