@@ -70,7 +70,10 @@ class Fleet(Cluster):
         self._heartbeats.append(agent_pb2.HeartbeatRequest(agent_id=agent, session=session))
 
         watch = agent_pb2.WatchAssignmentsRequest(agent_id=agent, session=session)
-        stream = self._channel.unary_stream("/remuda.v1.AgentService/WatchAssignments")(watch.SerializeToString())
+        call: grpc.UnaryStreamMultiCallable[bytes, bytes] = self._channel.unary_stream(
+            "/remuda.v1.AgentService/WatchAssignments"
+        )
+        stream = call(watch.SerializeToString())
         assignments = (
             row for message in stream for row in agent_pb2.WatchAssignmentsResponse.FromString(message).assignments
         )
