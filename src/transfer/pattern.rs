@@ -85,8 +85,12 @@ fn matching_entries(directory: &Path, pattern: &OsStr) -> Vec<PathBuf> {
 fn name_matcher(pattern: &OsStr) -> impl Fn(&OsStr) -> bool {
     let text = has_wildcards(pattern).then(|| pattern.to_string_lossy().replace("[^", "[!").replace(GLOBSTAR, "*"));
     let parsed = text.and_then(|text| glob::Pattern::new(&text).ok());
-    let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
-    move |name| name == pattern || parsed.as_ref().is_some_and(|it| it.matches_with(&name.to_string_lossy(), options))
+    // The library's option for this would let `*.env` match `.env`.
+    let is_hidden = |name: &OsStr| name.as_bytes().starts_with(b".");
+    move |name| {
+        let is_visible = is_hidden(pattern) || !is_hidden(name);
+        name == pattern || (is_visible && parsed.as_ref().is_some_and(|it| it.matches(&name.to_string_lossy())))
+    }
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use rustix::fs::Mode;
 
 use super::dates::Dates;
 use super::stage::grant_owner_access;
-use super::{Report, Target, copy_content, error_message, os, shown, with_path};
+use super::{Report, Target, content, copy_content, error_message, os, shown, with_path};
 
 /// The kind of destination that a copy's target path refers to.
 #[derive(Debug, PartialEq, Eq)]
@@ -218,8 +218,16 @@ impl<'a> StagedFileMover<'a> {
     }
 }
 
-fn hash(file: &Path) -> Option<blake3::Hash> {
-    Some(blake3::Hasher::new().update_reader(File::open(file).ok()?).ok()?.finalize())
+/// Hashes a file's data with its offsets, without reading its holes.
+fn hash(path: &Path) -> Option<blake3::Hash> {
+    let mut hasher = blake3::Hasher::new();
+    let add = |offset: u64, data: Vec<u8>| {
+        hasher.update(&offset.to_le_bytes()).update(&data);
+        Ok(())
+    };
+    let file = File::open(path).ok()?;
+    content::read_chunks(&file, file.metadata().ok()?.len(), true, add).flatten().ok()?;
+    Some(hasher.finalize())
 }
 
 /// Resolves all symlinks and `..` components in an absolute path whose last component need not exist.
