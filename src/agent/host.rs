@@ -36,7 +36,6 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::directories::aside::FreeSpacePeaks;
 use crate::os::cgroup::Cgroup;
 use crate::os::mounts::Stacks;
 use crate::os::{cgroup, record, subreaper};
@@ -48,6 +47,7 @@ mod covering_mounts;
 mod detection;
 mod distance;
 mod folder_claims;
+mod free_space;
 mod id_ranges;
 pub(crate) mod isolation;
 pub(crate) mod job_access;
@@ -63,6 +63,7 @@ use archive::Archive;
 use capability::{Capabilities, Switches};
 use covering_mounts::lock_ignoring_poison;
 use detection::DetectedCapabilities;
+use free_space::FreeSpacePeaks;
 use share::Enforcement;
 
 pub(crate) use distance::Distance;
