@@ -46,11 +46,11 @@ mod tests {
 
     #[test]
     fn variables_are_given_or_passed_on() {
-        let assignments =
-            ["A=1".to_owned(), "B=x=y".to_owned(), "PATH".to_owned(), "REMUDA_NO_SUCH_VARIABLE".to_owned()];
+        let assignments = ["A=1".to_owned(), "B=x=y".to_owned(), "PATH".to_owned(), "NO_SUCH_VARIABLE".to_owned()];
         let env = parse_env_args(&assignments).expect("the settings are valid");
         assert_eq!((env["A"].as_str(), env["B"].as_str(), env.len()), ("1", "x=y", 3));
         assert!(env.contains_key("PATH"));
         assert!(parse_env_args(&["=1".to_owned()]).is_err());
+        assert!(parse_env_args(&["REMUDA_WORKER=w".to_owned()]).is_err());
     }
 }
