@@ -327,7 +327,7 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
 
     // The project goes first, because it takes its index out of `.cache`.
     let cache = open_directory(rustix::fs::CWD, &leased_cache)?;
-    store_project(lease, &cache, &mut record.finished)?;
+    store_project(lease, &cache, &mut record)?;
     record.finished.retain(|name, _| leased_cache.join(name).exists());
     for path in CACHED_HOME_DIRECTORIES.map(Path::new) {
         // A part that is inaccessible or not a directory is deleted with the lease.
@@ -347,15 +347,17 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
     Ok(Some(record.name))
 }
 
-/// Moves a lease's working directory and its index into the lease's cache, if a project was uploaded. Records in
-/// `finished` whether the job has ended by itself.
-fn store_project(lease: &LeasePaths, cache: &OwnedFd, finished: &mut BTreeMap<String, u64>) -> io::Result<()> {
+/// Moves a lease's working directory and its index into the lease's cache, if a project was uploaded. Notes in
+/// the cache's record whether the job has ended by itself.
+fn store_project(lease: &LeasePaths, cache: &OwnedFd, record: &mut CacheRecord) -> io::Result<()> {
     let store = cache_store_path(&lease.roots().folder());
     let leased_cache = leased_cache_path(lease);
     let Ok(name) = fs::read_to_string(leased_cache.join(PROJECT_UPLOADED_MARKER)) else { return Ok(()) };
     // The marker is empty if an earlier release started the job.
     let name = if name.is_empty() { WORK_DIRECTORY } else { &name };
-    finished.insert(name.to_owned(), if has_ended_by_itself(lease) { lease.epoch() } else { 0 });
+    // The record comes first, so that a crash cannot leave this job's files under an earlier job's epoch.
+    record.finished.insert(name.to_owned(), if has_ended_by_itself(lease) { lease.epoch() } else { 0 });
+    record::write_unsynced(&leased_cache.join(RECORD_FILE), record)?;
 
     if lease.work().exists() {
         move_to_trash(&store, &leased_cache.join(name))?;
