@@ -175,7 +175,9 @@ async fn describe_jobs(client: &Client, jobs: &[JobEntry]) -> String {
             JobEntry::Waiting(waiter) => describe_waiting_job(client, waiter).await,
             JobEntry::Leased(job, about) => describe_leased_job(client, job, about).await,
         };
-        details.extend([("  by", job.holder().to_owned()), ("  labels", formatting::format_labels(job.labels()))]);
+        // Remuda's own labels are instructions to the registry.
+        let labels = formatting::format_labels(job.labels().iter().filter(|(key, _)| !key.starts_with("remuda/")));
+        details.extend([("  by", job.holder().to_owned()), ("  labels", labels)]);
         details.extend((jobs.len() > 1).then(|| ("  name", job.unambiguous_name())));
         parts.push(format!("{}.\n{}", remuda_daemon::escape::line(&sentence), key_value_list(details)));
     }
