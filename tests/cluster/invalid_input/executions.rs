@@ -53,6 +53,8 @@ pub(super) fn methods(world: &Fixture) -> Vec<Method> {
             )
             .bad("folder", ["..".into(), "/etc".into(), "a/../..".into(), "a\u{0}".into(), long_string(4097)])
             .invalid_alone("detach.results", &["detach", "detach.results"], [json!([bytes(b"../x")])])
+            .bad("results", [json!([bytes(b"../x")]), json!([bytes(b"/etc")])])
+            .any("piped_input", "it is ignored unless the command has a terminal and input")
             .bad("timeout", ["0s".into(), "-1s".into(), "31536001s".into()])
             .any("command_bytes_count", "it only affects the names in Java")
             .any("no_cache", "any job may do without its caches")

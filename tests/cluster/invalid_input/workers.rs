@@ -77,6 +77,8 @@ async fn list(world: &Fixture) -> Result<Method> {
         .refused("POOL_NOT_FOUND", &[("parent", "pools/nowhere".into())])
         .bad("selector", invalid_selectors())
         .bad("states", [json!([0]), json!([99]), json!([3, -1])])
+        .bad("worker_id", [Value::from("w".repeat(1000))])
+        .answers("/workers", Value::Null, &[("job_id", "no such job".into())])
         .bad("read_mask", ["noSuch", "name.first", "lease.no", "labels.a", "since.seconds"].map(Value::from))
         .refused_naming("INVALID_FIELD", &["page_token"], &changed)
         .pages(&own, &other)
