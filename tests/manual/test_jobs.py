@@ -87,9 +87,9 @@ def test_projects(reader):
     assert {".env.test", "index", ".env", "videos"}.intersection(files) == {".env.test", "index"}
     assert reader.read("project/report.xml") == reader.read("project/build/a/shop.deb") == "check\npackage\n"
 
-    # With a chosen job key, a new clone gets the build products of another.
+    # With a chosen job key, a new clone gets the build products of another, if it sends the same files.
     reader.shell("""cd project; git add .; git -c user.name=a -c user.email=a@example.com commit -qm first
-        git branch develop; cd ..; git clone -q project clone; mkdir -p clone/docs""")
+        git branch develop; cd ..; git clone -q project clone; mkdir -p clone/docs; cp project/.env.test clone""")
     reader.machine.file("clone/Makefile", "test:\n\t@cat report.xml\n")
     reader.type("job-key", "project")
     reader.wait_until_idle()

@@ -20,7 +20,8 @@ def copy(source, target):
 
 
 def order_of_times(directory):
-    times = {path.relative_to(directory): path.lstat().st_mtime_ns for path in directory.rglob("*") if path.is_file()}
+    files = [path for path in directory.rglob("*") if path.is_file() and not path.is_symlink()]
+    times = {path.relative_to(directory): path.stat().st_mtime_ns for path in files}
     return {path: sorted(set(times.values())).index(time) for path, time in times.items()}
 
 

@@ -34,7 +34,7 @@ quiet remuda acquire --wait 30s --job held; start exec held -- sh -c "$backgroun
 ## Ctrl-C at a terminal kills a wrapper, whose program finishes
 program='trap "" HUP; trap "sleep 3; echo; echo saved; exit" INT; sh -c "echo up; exec sleep 99"'
 rm ~/out; { when 'grep up ~/out'; printf '\003'; } |
-  remuda run --wait 30s -t -- perl -e 'fork ? wait : exec @ARGV' sh -c "$program" > ~/out 2> ~/errors
+  raw "remuda run --wait 30s -t -- perl -e 'fork ? wait : exec @ARGV' sh -c ${program@Q} 2> ~/errors" > ~/out
 grep -c saved ~/out
 #> 1
 

@@ -6,16 +6,16 @@
 
 ## the template's tools and the job's caches are there, and its credentials are not
 prepare='cd; mkdir -p .cargo/bin .cache/browser; touch .cargo/bin/cargo .cache/browser/chrome'
-set_root "root.prepare=['sh', '-c', '$prepare']"; echo built > .gitignore; commit
+set_root "root.prepare=['sh', '-c', '$prepare']"; printf 'built\nresult\n' > .gitignore; commit
 job 'touch built; cd; mkdir -p .cargo/registry .cache/pip; touch .cargo/registry/a .cache/pip/b .netrc' .
-job 'ls; touch built; cd; find . -type f ! -path "*/remuda[/.]*" | sort' . --fetch built
+job 'ls; touch result; cd; find . -type f ! -path "*/remuda[/.]*" | sort' . --fetch result
 #> README
 #> built
 #> ./.cache/browser/chrome
 #> ./.cache/pip/b
 #> ./.cargo/bin/cargo
 #> ./.cargo/registry/a
-test -e built
+test -e result
 
 ## no other key, team or kind of pool finds them
 find='find / -xdev -name mine 2> /dev/null; find ~ /work -name mine 2> /dev/null; true'
