@@ -26,19 +26,13 @@ use rustix::io::Errno;
 use super::ipc;
 use super::walk::{Selection, TreeDeleter};
 use crate::host::WorkerPaths;
-use crate::host::job_access::HostWriteAccess;
+use crate::host::job_access::{HOST_SHARED_DIRECTORIES, HostWriteAccess};
 use crate::os::{mounts, open, record, syscalls};
 use crate::processes::{StepControl, StepError, StepTally, find_open_files, kept_files_record};
 
 /// World-writable locations for temporary files, shared memory and message queues. A job in its own namespaces has
 /// private copies of them.
 const NAMESPACED_TEMP_DIRECTORIES: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue"];
-/// Locations that every job shares with the host and in which any user can cause files to be created: locks, scheduled
-/// commands, mail and crash reports.
-///
-/// The agent's `shared_paths` are not listed, because they hold what jobs keep on purpose, such as a cache.
-pub(crate) const HOST_SHARED_DIRECTORIES: [&str; 5] =
-    ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
 
 /// The locations in which even open files are removed, because they would run a command or reach the next job.
 const QUEUE_DIRECTORIES: [&str; 3] = ["/var/spool/cron", "/var/spool/at", "/dev/mqueue"];

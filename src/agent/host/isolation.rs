@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use remuda_wire::v1::JobIsolation;
 
 use super::capability::{Capabilities, Switches};
+use super::job_access::HOST_SHARED_DIRECTORIES;
 use super::{Host, WorkerPaths, user_ids};
-use crate::cleanup::owned_files::HOST_SHARED_DIRECTORIES;
 use crate::os::process::{self, Id};
 use crate::os::{process_exit, syscalls};
 use crate::sandbox::private_network::{NetworkSpec, PrivateNetwork};

@@ -23,6 +23,13 @@ use crate::os::record;
 /// The name of the file, in the worker's `kept` directory, that records how much of the host its jobs could modify.
 const RECORD_FILE: &str = "reached";
 
+/// Locations that every job shares with the host and in which any user can cause files to be created: locks, scheduled
+/// commands, mail and crash reports.
+///
+/// The agent's `shared_paths` are not listed, because they hold what jobs keep on purpose, such as a cache.
+pub(crate) const HOST_SHARED_DIRECTORIES: [&str; 5] =
+    ["/run/lock", "/var/spool/cron", "/var/spool/at", "/var/mail", "/var/crash"];
+
 /// The parts of the host that jobs could modify, apart from their own directories.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum HostWriteAccess {
