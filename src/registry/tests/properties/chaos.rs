@@ -321,8 +321,8 @@ impl Chaos {
             108..=112 => self.acknowledge(),
             113..=115 => Some(Command::Trim { table: self.trim_table() }),
             116..=118 => self.report_digest(),
-            119..=123 => self.unfence(),
-            124..=128 => self.resume_probe(),
+            119..=124 => self.unfence(),
+            125..=128 => self.resume_probe(),
             _ => None,
         };
         made.or_else(|| self.revoke_obligation()).unwrap_or(Command::Tick)

@@ -488,7 +488,7 @@ impl Chaos {
         let state = &self.bench.state;
         let Some(worker) = state.workers().find(|worker| state.handover(&worker.id).is_some()) else {
             let leased = state.workers_of(&agent(LEASE_ONLY_AGENT)).find(|worker| worker.lease().is_some());
-            let leased = leased.filter(|_| self.bench.revision % 24 == 4)?;
+            let leased = leased.filter(|_| self.bench.revision % 12 == 4)?;
             let job = remuda_registry::job::LiveJob::Running(leased.id.clone(), leased.token);
             return Some(Command::StopJob { job, actor: "test".into(), reason: "".into() });
         };
