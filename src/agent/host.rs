@@ -75,6 +75,9 @@ pub(crate) const MARK: &str = "REMUDA_LEASE_MARK";
 /// The name of the file in a job's working directory in which the job can declare its worker unfit (see
 /// `cleanup::marker`).
 pub(crate) const JOB_OUTCOME_FILE: &CStr = c".remuda-outcome";
+/// A marker file in the cache of a running job. It means that the working directory came from the cache, and that
+/// nothing but project syncs has run in it since. It contains the value of `transfer::ORIGIN_VARIABLE`.
+pub(crate) const PROJECT_UNUSED_MARKER: &str = "project-unused";
 
 /// The subdirectory of the state directory in which subreapers record themselves. It is outside the workers'
 /// directories, which an uncontained job is more likely to delete.
@@ -507,6 +510,16 @@ impl LeasePaths {
     /// Returns the job's working directory.
     pub(crate) fn work(&self) -> PathBuf {
         self.folder().join("work")
+    }
+
+    /// Returns the directory of the cache that the lease holds.
+    pub(crate) fn cache(&self) -> PathBuf {
+        self.folder().join("cache")
+    }
+
+    /// Returns the [`PROJECT_UNUSED_MARKER`] of the lease's cache.
+    pub(crate) fn project_origin(&self) -> PathBuf {
+        self.cache().join(PROJECT_UNUSED_MARKER)
     }
 
     /// Returns the job's `HOME` directory.

@@ -39,7 +39,7 @@ use remuda_wire::agent::v1::ReceivedProject;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::host::{JOB_OUTCOME_FILE, LeasePaths, WorkerPaths};
+use crate::host::{JOB_OUTCOME_FILE, LeasePaths, PROJECT_UNUSED_MARKER, WorkerPaths};
 use crate::os::{process, record};
 use crate::supervisor::ExecutionState;
 use crate::supervisor::commands::RESULTS_EXECUTION_ID;
@@ -79,9 +79,6 @@ pub(crate) const CACHE_SIZES_FILE: &str = "measured.json";
 const PROJECT_UPLOADED_MARKER: &str = "has-project";
 /// A marker file in the cache of a running job, which means that the project's index was lost during the job.
 const INDEX_LOST_MARKER: &str = "index-lost";
-/// A marker file in the cache of a running job. It means that the working directory came from the cache, and that
-/// nothing but project syncs has run in it since. It contains the value of `transfer::ORIGIN_VARIABLE`.
-const PROJECT_UNUSED_MARKER: &str = "project-unused";
 /// A marker file in the cache of a running job, which is deleted when a client tells a command to stop.
 const UNINTERRUPTED_MARKER: &str = "uninterrupted";
 /// The directory in the cache store that holds entries awaiting deletion.
@@ -129,10 +126,6 @@ pub(crate) fn cache_store_path(worker: &Path) -> PathBuf {
     worker.join("kept/caches")
 }
 
-fn leased_cache_path(lease: &LeasePaths) -> PathBuf {
-    lease.folder().join("cache")
-}
-
 /// Returns where a cache is stored. The path does not depend on resets, so that a reset cache replaces the old one.
 fn stored_cache_path(worker_paths: &WorkerPaths, name: &str) -> PathBuf {
     let (key, reset) = name.split_once('#').unwrap_or((name, ""));
@@ -169,7 +162,7 @@ pub(crate) fn move_cache_to_lease(
     project: Option<ReceivedProject>,
 ) -> io::Result<()> {
     let roots = lease.roots();
-    let leased_cache = leased_cache_path(lease);
+    let leased_cache = lease.cache();
     let boot_id = process::boot_id()?;
     let kept = stored_cache_path(roots, name);
     fs::create_dir_all(lease.home())?;
@@ -229,7 +222,7 @@ fn has_project_index(lease: &LeasePaths) -> bool {
 /// Moves a stored working directory and its index into a lease, or discards the directory if it has no index.
 fn restore_project(lease: &LeasePaths, name: &str, uid: Option<u32>, origin: &str) -> io::Result<()> {
     let store = cache_store_path(&lease.roots().folder());
-    let work = leased_cache_path(lease).join(name);
+    let work = lease.cache().join(name);
     if !work.try_exists()? {
         return Ok(());
     }
@@ -248,19 +241,14 @@ fn restore_project(lease: &LeasePaths, name: &str, uid: Option<u32>, origin: &st
     }
 
     // The marker comes first, so that a sync never takes the directory for this lease's own.
-    fs::write(leased_cache_path(lease).join(PROJECT_UNUSED_MARKER), origin)?;
+    fs::write(lease.project_origin(), origin)?;
     fs::rename(work, lease.work())
-}
-
-/// Describes the earlier job that has left the lease's working directory, as a project sync expects it.
-pub(crate) fn project_origin(lease: &LeasePaths) -> String {
-    fs::read_to_string(leased_cache_path(lease).join(PROJECT_UNUSED_MARKER)).unwrap_or_default()
 }
 
 /// Records that a client is about to tell a command to stop, so that the next job does not trust its products.
 pub(crate) fn mark_interrupted(lease: &LeasePaths) {
     // If the cache is unusable, it is not stored either.
-    let _ = fs::remove_file(leased_cache_path(lease).join(UNINTERRUPTED_MARKER));
+    let _ = fs::remove_file(lease.cache().join(UNINTERRUPTED_MARKER));
 }
 
 /// Returns `true` if none of a lease's commands was stopped, killed or lost.
@@ -277,16 +265,16 @@ fn has_ended_by_itself(lease: &LeasePaths) -> bool {
         _ => false,
     };
     let mut commands = list_executions(lease).into_iter().filter(|it| it.execution_id() != Some(RESULTS_EXECUTION_ID));
-    leased_cache_path(lease).join(UNINTERRUPTED_MARKER).exists() && commands.all(|command| has_ended(&command))
+    lease.cache().join(UNINTERRUPTED_MARKER).exists() && commands.all(|command| has_ended(&command))
 }
 
 /// Updates a lease's cache for a command that is about to start, and does nothing if there is none. `project` is the
 /// command's request if it is a project sync, after which the job's working directory is cached.
 pub(crate) fn prepare_for_command(lease: &LeasePaths, project: Option<ReceivedProject>) -> io::Result<()> {
-    let marker = |name: &str| leased_cache_path(lease).join(name);
-    let Some(project) = project else { return ignore_not_found(fs::remove_file(marker(PROJECT_UNUSED_MARKER))) };
+    let marker = |name: &str| lease.cache().join(name);
+    let Some(project) = project else { return ignore_not_found(fs::remove_file(lease.project_origin())) };
 
-    if project.discard_cached && fs::remove_file(marker(PROJECT_UNUSED_MARKER)).is_ok() {
+    if project.discard_cached && fs::remove_file(lease.project_origin()).is_ok() {
         return discard_working_directory(lease);
     }
     ignore_not_found(match marker(PROJECT_UPLOADED_MARKER).exists() {
@@ -319,7 +307,7 @@ fn discard_working_directory(lease: &LeasePaths) -> io::Result<()> {
 /// Returns `None` if the lease has no cache, or if the host rebooted during the job.
 pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<String>> {
     let roots = lease.roots();
-    let leased_cache = leased_cache_path(lease);
+    let leased_cache = lease.cache();
     let boot_id = process::boot_id()?;
     let record =
         read_cache_record(&leased_cache).filter(|record| record.boot_id == boot_id && record.epoch == lease.epoch());
@@ -351,7 +339,7 @@ pub(crate) fn return_cache_to_store(lease: &LeasePaths) -> io::Result<Option<Str
 /// the cache's record whether the job has ended by itself.
 fn store_project(lease: &LeasePaths, cache: &OwnedFd, record: &mut CacheRecord) -> io::Result<()> {
     let store = cache_store_path(&lease.roots().folder());
-    let leased_cache = leased_cache_path(lease);
+    let leased_cache = lease.cache();
     let Ok(name) = fs::read_to_string(leased_cache.join(PROJECT_UPLOADED_MARKER)) else { return Ok(()) };
     // The marker is empty if an earlier release started the job.
     let name = if name.is_empty() { WORK_DIRECTORY } else { &name };
@@ -384,7 +372,7 @@ fn store_project(lease: &LeasePaths, cache: &OwnedFd, record: &mut CacheRecord) 
 
 /// Makes a lease's cache be deleted with the lease, instead of being stored. Returns `true` if the lease had a cache.
 pub(crate) fn discard_leased_cache(lease: &LeasePaths) -> io::Result<bool> {
-    match fs::remove_file(leased_cache_path(lease).join(RECORD_FILE)) {
+    match fs::remove_file(lease.cache().join(RECORD_FILE)) {
         Ok(()) => Ok(true),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
         Err(error) => Err(error),

@@ -282,7 +282,7 @@ pub(super) fn build_execution_spec(
     }
     if job.helper == Some(HelperWork::Copy(Task::Project)) {
         env.insert(CACHE_VARIABLE.to_owned(), job.cache.clone());
-        env.insert(ORIGIN_VARIABLE.to_owned(), crate::directories::caches::project_origin(lease));
+        env.insert(ORIGIN_VARIABLE.to_owned(), fs::read_to_string(lease.project_origin()).unwrap_or_default());
     }
     if job.helper == Some(HelperWork::Copy(Task::Results)) {
         env.extend(job_start_time(lease).map(|time| (JOB_START_VARIABLE.to_owned(), time.as_nanos().to_string())));
