@@ -11,6 +11,7 @@
 
 mod agent_settings;
 mod roots;
+mod scan;
 mod verdict;
 
 use std::collections::BTreeSet;
@@ -23,6 +24,7 @@ use crate::scheduling::waiter::WaitKey;
 use crate::store::state::State;
 use crate::time::{LogTime, Millis};
 
+pub use scan::WorkerScan;
 pub use verdict::{PoolStatus, PoolVerdict};
 
 /// How long a worker may stay out of service by operator action before it is reported as possibly forgotten.

@@ -1,12 +1,13 @@
 //! Finds the workers whose entries in their agents' settings need an operator's attention.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::{Detail, MAX_LISTED_PROBLEMS, Need, NeedKind};
 use crate::id::{PoolId, WorkerId};
 use crate::model::health::Thresholds;
 use crate::model::pool::Pool;
 use crate::model::worker::{StateKind, Worker};
+use crate::scheduling::selector::Labels;
 use crate::store::state::State;
 
 /// The maximum number of workers that one problem names.
@@ -26,31 +27,49 @@ impl State {
         agents.peek().is_some() && !agents.any(|agent| agent.is_host_measured(&pool.spec, self.feature_level()))
     }
 
-    /// Returns the problems with agents' settings in the pools that `is_visible` selects. Unlike
-    /// [`Self::pool_verdict`], this reads every lease-only worker.
-    pub fn agent_settings_needs(&self, is_visible: &dyn Fn(&PoolId) -> bool) -> Vec<Need> {
-        let is_listed = |worker: &&Worker| {
-            let is_in_use = worker.session.is_some() || worker.lease().is_some();
-            is_in_use && worker.state.kind() != StateKind::Retired && is_visible(&worker.id.pool)
-        };
+    /// Returns the workers whose settings name another pool, in the pools that `is_visible` selects.
+    pub fn pool_change_needs(&self, is_visible: &dyn Fn(&PoolId) -> bool) -> Vec<Need> {
+        let workers = self.index.pool_changes.iter().filter_map(|id| self.workers.get(id));
+        let workers = workers.filter(|worker| is_in_use(worker) && is_visible(&worker.id.pool));
+        workers.filter_map(pool_change_problem).take(MAX_LISTED_PROBLEMS).collect()
+    }
+}
 
-        let mut by_annotations = BTreeMap::<_, Vec<&Worker>>::new();
-        for (agent, _) in self.agents.iter().filter(|(_, agent)| agent.is_lease_only()) {
-            for worker in self.workers_of(agent).filter(|worker| !worker.annotations.is_empty()).filter(is_listed) {
-                by_annotations.entry(&worker.annotations).or_default().push(worker);
-            }
+fn is_in_use(worker: &Worker) -> bool {
+    (worker.session.is_some() || worker.lease().is_some()) && worker.state.kind() != StateKind::Retired
+}
+
+/// Copies of lease-only workers' annotations, which are compared without the state's lock.
+#[derive(Debug, Default)]
+pub(super) struct Annotations(Vec<AnnotatedWorker>);
+
+#[derive(Debug)]
+struct AnnotatedWorker {
+    id: WorkerId,
+    annotations: Arc<Labels>,
+    names_resource: bool,
+}
+
+impl Annotations {
+    pub(super) fn add(&mut self, state: &State, worker: &Worker) {
+        let is_lease_only = || state.agents.get(&worker.agent).is_some_and(|agent| agent.is_lease_only());
+        if !worker.annotations.is_empty() && is_in_use(worker) && is_lease_only() {
+            let (id, annotations) = (worker.id.clone(), Arc::clone(&worker.annotations));
+            self.0.push(AnnotatedWorker { id, annotations, names_resource: worker.resource().is_some() });
         }
-        let shared = by_annotations.values().filter_map(|workers| shared_resource_problem(workers));
+    }
 
-        let misplaced = self.index.pool_changes.iter().filter_map(|id| self.workers.get(id));
-        let misplaced = misplaced.filter(is_listed).filter_map(pool_change_problem);
-        shared.take(MAX_LISTED_PROBLEMS).chain(misplaced.take(MAX_LISTED_PROBLEMS)).collect()
+    /// Returns a problem for each group of workers that may stand for one resource.
+    pub(super) fn into_needs(mut self) -> Vec<Need> {
+        self.0.sort_by(|first, second| first.annotations.cmp(&second.annotations));
+        let groups = self.0.chunk_by(|first, second| first.annotations == second.annotations);
+        groups.filter_map(shared_resource_problem).take(MAX_LISTED_PROBLEMS).collect()
     }
 }
 
 /// Reports workers that have identical annotations, unless each of them names its resource.
-fn shared_resource_problem(workers: &[&Worker]) -> Option<Need> {
-    let unnamed = workers.iter().find(|worker| worker.resource().is_none()).filter(|_| workers.len() > 1)?;
+fn shared_resource_problem(workers: &[AnnotatedWorker]) -> Option<Need> {
+    let unnamed = workers.iter().find(|worker| !worker.names_resource).filter(|_| workers.len() > 1)?;
     let names: Vec<_> = workers.iter().take(MAX_NAMED_WORKERS).map(|worker| worker.id.to_string()).collect();
     let others = if workers.len() > names.len() { " and others" } else { "" };
     let text = format!(

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use std::time::Instant;
 
 use remuda_registry::PoolId;
-use remuda_registry::needs::NeedKind;
+use remuda_registry::needs::{NeedKind, WorkerScan};
 use remuda_wire::convert::Violations;
 use remuda_wire::convert::needs::{need_to_proto, pool_verdict_to_proto};
 use remuda_wire::{state_reasons, v1};
@@ -42,12 +42,16 @@ pub(super) async fn list_operator_problems(
         let own = state.pools().filter(|pool| caller.covers(state, &pool.id));
         (own.map(|pool| pool.id.clone()).collect(), state.revision())
     });
+    let mut scan = WorkerScan::default();
+    while replica.node.read(|state| scan.read_page(state, &|pool| caller.covers(state, pool))) {}
+    let scanned = scan.into_needs();
     let mut needs = replica.node.read(|state| {
         let now = replica.node.log_time(state);
         let is_visible = |pool: &PoolId| caller.covers(state, pool);
         let mut needs = replica.refused_agents.needs(state, now, is_visible);
         needs.extend(replica.unreachable_agents.needs(state, now, is_visible));
-        needs.extend(state.agent_settings_needs(&is_visible).iter().map(|need| need_to_proto(state, need)));
+        needs
+            .extend(scanned.iter().chain(&state.pool_change_needs(&is_visible)).map(|need| need_to_proto(state, need)));
         needs
     });
     // Lock the state separately for each pool, so that entries can be applied in between.
@@ -57,7 +61,7 @@ pub(super) async fn list_operator_problems(
         replica.node.read(|state| {
             let now = replica.node.log_time(state);
             let Some(verdict) = pool_verdict(state, pool, now, accepts_leases) else { return };
-            needs.extend(verdict.needs.iter().chain(&state.root_needs(pool)).map(|need| need_to_proto(state, need)));
+            needs.extend(verdict.needs.iter().map(|need| need_to_proto(state, need)));
             verdicts.push((verdict.status, pool_verdict_to_proto(pool, &verdict)));
         });
     }

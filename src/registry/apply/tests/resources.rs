@@ -131,13 +131,21 @@ fn workers_that_exchange_resources_exchange_their_owed_cleanings() {
 #[test]
 fn unnamed_resources_are_guessed_from_annotations() {
     let mut group = cluster(limits::FEATURE_LEVEL, &[("w1", "a", ""), ("w2", "b", "")]);
-    let problems =
-        |group: &Group| group.state.agent_settings_needs(&|_| true).iter().map(|it| it.kind).collect::<Vec<_>>();
+    let problems = |group: &Group| {
+        let mut scan = crate::needs::WorkerScan::default();
+        while scan.read_page(&group.state, &|_| true) {}
+        scan.into_needs().iter().map(|it| it.kind).collect::<Vec<_>>()
+    };
     let epoch = group.lease("w1", &[]).unwrap();
     assert!(give_back(&mut group, "w1", epoch, JobOutcome::Broken));
 
     connect(&mut group, "old", &[("w3", "a", ""), ("w4", "b", "")]);
     assert_eq!(["w3", "w4"].map(|name| group.row(name).broken), [true, false]);
+    assert_eq!(problems(&group), []);
+
+    // These sort between the two workers with the same annotations, and fill more than a page of the scan.
+    let names: Vec<_> = (0..1_000).map(|number| format!("w4-{number}")).collect();
+    connect(&mut group, "many", &names.iter().map(|name| (&**name, &**name, "")).collect::<Vec<_>>());
     assert_eq!(problems(&group), []);
 
     connect(&mut group, "new", &[("w5", "b", "")]);
