@@ -95,6 +95,13 @@ impl AccessToken {
     pub fn hash(&self) -> SecretHash {
         SecretHash(Sha256::digest(self.secret).into())
     }
+
+    /// Returns this token with a secret that is useless without `key`. Masking it again with that key restores it.
+    #[must_use]
+    pub fn masked(&self, key: &str) -> Self {
+        let mask = Sha256::digest(format!("{} {key}", self.account));
+        Self::new(self.account.clone(), std::array::from_fn(|index| self.secret[index] ^ mask[index]))
+    }
 }
 
 impl fmt::Debug for AccessToken {

@@ -57,7 +57,7 @@ pub(super) async fn call(
         let progress = console.admin.progress.borrow().clone();
         return error_response(&Status::unavailable(format!("this replica is starting: {progress}")));
     };
-    let token = session::token(backend, request.headers());
+    let token = session::token(backend, request.headers(), session::key(request.headers()));
     let token = session::usable_token(backend, token).await;
     match dispatch_json_call(backend, console.write, &service, &method, token, request).await {
         Ok(json) => ([(header::CONTENT_TYPE, "application/json")], json).into_response(),

@@ -101,6 +101,9 @@ pub(super) struct LiveQuery {
     /// `1` to end the stream once it has caught up. Some proxies forward nothing until a response ends.
     #[serde(default)]
     brief: String,
+    /// The key of the sign-in cookie. A browser cannot add a header to this request.
+    #[serde(default)]
+    key: String,
 }
 
 /// The pools whose workers the page displays.
@@ -134,7 +137,7 @@ pub(super) async fn live(
     let Some(open) = &console.backend(from) else {
         return call::rejection_response(StatusCode::SERVICE_UNAVAILABLE, "this replica is starting");
     };
-    let token = session::usable_token(open, session::token(open, &headers)).await;
+    let token = session::usable_token(open, session::token(open, &headers, &query.key)).await;
     let caller = match session::identify(open, token).await {
         Ok(caller) => caller,
         Err(failure) => return call::error_response(&open.replica.status(failure)),

@@ -1,8 +1,11 @@
-//! Console sign-in. The browser stores an access token in an `HttpOnly` cookie and sends it with each request.
+//! Console sign-in. The browser stores a masked access token in an `HttpOnly` cookie and sends it with each request.
 //!
-//! There is no server-side session table, so the cookie works on every replica under the same host name and stops
-//! working when the account ends. Browsers send it to all ports and paths of that host, so its name includes the
-//! cluster id. This lets a user sign in to several clusters at once.
+//! Browsers send a cookie to all ports and paths of a host, so the cookie alone must not grant access. The page keeps
+//! the mask's random key in storage that only its own origin can read, and adds it to each request. The cookie's name
+//! includes the cluster id and the start of the key, so that a user can sign in to several consoles at once.
+//!
+//! There is no server-side session table, so a sign-in works on every replica behind one address, and stops working
+//! when the account ends.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +25,8 @@ use crate::failure::Failure;
 const SECURE_COOKIE_PREFIX: &str = "__Host-remuda";
 /// The cookie name prefix without TLS, which is allowed only on loopback.
 const PLAIN_COOKIE_PREFIX: &str = "remuda";
+/// The request header with the key of the cookie's mask.
+const KEY_HEADER: &str = "remuda-key";
 /// The lifetime of the cookie, long enough for one working day.
 const COOKIE_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 /// How long to wait when authenticating a token that this replica does not know yet.
@@ -55,9 +60,12 @@ pub(super) async fn sign_in_or_out(
         );
     }
 
-    let cluster = backend.replica.node.cluster_id();
+    let key = key(&headers);
+    let Some(scope) = cookie_scope(&backend.replica.node.cluster_id(), key) else {
+        return call::rejection_response(StatusCode::BAD_REQUEST, "this page is outdated: reload it");
+    };
     if token.is_empty() {
-        return set_cookie_response(&cluster, secure, "", Duration::ZERO);
+        return set_cookie_response(&scope, secure, "", Duration::ZERO);
     }
 
     let Some(token) = parse_user_token(&token) else {
@@ -67,7 +75,7 @@ pub(super) async fn sign_in_or_out(
         );
     };
     match identify(backend, authorization_header(&token)).await {
-        Ok(_) => set_cookie_response(&cluster, secure, &token.text(), COOKIE_LIFETIME),
+        Ok(_) => set_cookie_response(&scope, secure, &token.masked(key).text(), COOKIE_LIFETIME),
         Err(failure) => call::error_response(&backend.replica.status(failure)),
     }
 }
@@ -80,8 +88,7 @@ fn parse_user_token(text: &str) -> Option<AccessToken> {
 /// Returns the browser's access token, or `None` if there is none or it should be ignored. A token that this cluster
 /// does not recognize is ignored if the caller needs no account.
 ///
-/// Browsers send a loopback cookie to every port, so it may belong to another cluster. Such a token must not lock the
-/// user out of an open cluster.
+/// The token's account may have been removed, which must not lock the user out of an open cluster.
 pub(super) async fn usable_token(backend: &Backend, token: Option<HeaderValue>) -> Option<HeaderValue> {
     let token = token?;
     (!backend.replica.access.trusts(backend.origin) || is_valid_viewer_token(backend, token.clone()).await)
@@ -104,19 +111,24 @@ fn authorization_header(token: &AccessToken) -> Option<HeaderValue> {
     Some(header)
 }
 
-/// Returns the name of the sign-in cookie for `cluster`.
-fn cookie_name(prefix: &str, cluster: &str) -> String {
-    format!("{prefix}-{cluster}")
+/// Returns the key in a request's headers, which is empty if there is none.
+pub(super) fn key(headers: &HeaderMap) -> &str {
+    headers.get(KEY_HEADER).and_then(|key| key.to_str().ok()).unwrap_or_default()
+}
+
+/// Returns the end of the cookie's name for a page of `cluster`, or `None` unless the page's key is a UUID.
+fn cookie_scope(cluster: &str, key: &str) -> Option<String> {
+    Some(format!("{cluster}-{:08x}", uuid::Uuid::try_parse(key).ok()?.as_fields().0))
 }
 
 /// Builds a response that sets the sign-in cookie to `text` for `lifetime`. `secure` selects the HTTPS or the plain
 /// HTTP variant of the cookie, and the other variant is cleared.
-fn set_cookie_response(cluster: &str, secure: bool, text: &str, lifetime: Duration) -> Response {
+fn set_cookie_response(scope: &str, secure: bool, text: &str, lifetime: Duration) -> Response {
     let cookie = |prefix: &str, text: &str, lifetime: Duration| {
-        let name = cookie_name(prefix, cluster);
         let lifetime = lifetime.as_secs();
         let over_tls = if prefix == SECURE_COOKIE_PREFIX { "; Secure" } else { "" };
-        let cookie = format!("{name}={text}; Path=/; Max-Age={lifetime}; HttpOnly; SameSite=Strict{over_tls}");
+        let cookie =
+            format!("{prefix}-{scope}={text}; Path=/; Max-Age={lifetime}; HttpOnly; SameSite=Strict{over_tls}");
         (header::SET_COOKIE, cookie)
     };
     let (prefix, other) =
@@ -126,14 +138,15 @@ fn set_cookie_response(cluster: &str, secure: bool, text: &str, lifetime: Durati
 }
 
 /// Returns the access token from the request's cookies, as an `authorization` header value.
-pub(super) fn token(backend: &Backend, headers: &HeaderMap) -> Option<HeaderValue> {
-    token_from_cookie(headers, &backend.replica.node.cluster_id())
+pub(super) fn token(backend: &Backend, headers: &HeaderMap, key: &str) -> Option<HeaderValue> {
+    token_from_cookie(headers, &backend.replica.node.cluster_id(), key)
 }
 
-/// Returns the access token from the cookie for `cluster`.
-fn token_from_cookie(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> {
+/// Returns the access token from the cookie for `cluster` and `key`.
+fn token_from_cookie(headers: &HeaderMap, cluster: &str, key: &str) -> Option<HeaderValue> {
+    let scope = cookie_scope(cluster, key)?;
     let find = |prefix: &str| {
-        let wanted = cookie_name(prefix, cluster);
+        let wanted = format!("{prefix}-{scope}");
         // Decode each cookie separately, since other sites on this host may set cookies that are not UTF-8.
         let cookies = headers.get_all(header::COOKIE).iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));
         let mut pairs = cookies.filter_map(|pair| std::str::from_utf8(pair).ok()?.trim().split_once('='));
@@ -141,7 +154,7 @@ fn token_from_cookie(headers: &HeaderMap, cluster: &str) -> Option<HeaderValue> 
     };
     // Trust the plain cookie only on loopback, because a page on a sibling domain could set it.
     let plain = || find(PLAIN_COOKIE_PREFIX).filter(|_| origin::is_loopback_host(headers));
-    authorization_header(&find(SECURE_COOKIE_PREFIX).or_else(plain)?)
+    authorization_header(&find(SECURE_COOKIE_PREFIX).or_else(plain)?.masked(key))
 }
 
 /// Authenticates a console user.
@@ -164,6 +177,7 @@ mod tests {
     use super::*;
 
     const CLUSTER_ID: &str = "a70a";
+    const KEY: &str = "0badcafe-6f1d-4c52-9e37-5a8b20d4c791";
 
     fn token_sent(host: &'static str, cookies: &[&str]) -> Option<String> {
         let mut headers = HeaderMap::new();
@@ -171,22 +185,25 @@ mod tests {
         for cookie in cookies {
             headers.append(header::COOKIE, HeaderValue::from_str(cookie).unwrap());
         }
-        token_from_cookie(&headers, CLUSTER_ID).map(|token| token.to_str().unwrap().to_owned())
+        token_from_cookie(&headers, CLUSTER_ID, KEY).map(|token| token.to_str().unwrap().to_owned())
     }
 
     #[test]
     fn a_cookie_without_tls_counts_on_loopback_only() {
         let token = |account: &str| AccessToken::new(account.into(), [7; 32]);
-        let [alice, bob, agent] = ["alice", "bob", "agents/agent-01"].map(|account| token(account).text());
-        let secure = format!("a=b; __Host-remuda-a70a={alice}");
-        let plain = format!("remuda-a70a={bob}; c=d");
+        let [alice, bob, agent] = ["alice", "bob", "agents/agent-01"].map(|account| token(account).masked(KEY).text());
+        let secure = format!("a=b; __Host-remuda-a70a-0badcafe={alice}");
+        let plain = format!("remuda-a70a-0badcafe={bob}; c=d");
         let [alice, bob] = ["alice", "bob"].map(|account| Some(token(account).header()));
         assert_eq!(token_sent("r1.example", &[&secure]), alice);
         assert_eq!(token_sent("r1.example", &[&plain]), None);
         assert_eq!(token_sent("127.0.0.1:7402", &[&plain]), bob);
         assert_eq!(token_sent("127.0.0.1:7402", &[&plain, &secure]), alice);
         assert_eq!(
-            token_sent("127.0.0.1:7402", &[&format!("remuda-a70a={agent}"), "remuda-a70a=x", "remuda-a70a"]),
+            token_sent(
+                "127.0.0.1:7402",
+                &[&format!("remuda-a70a-0badcafe={agent}"), "remuda-a70a-0badcafe=x", "remuda-a70a-0badcafe"]
+            ),
             None
         );
     }
@@ -194,9 +211,9 @@ mod tests {
     #[test]
     fn ignores_other_clusters_cookies() {
         let token = |account: &str| AccessToken::new(account.into(), [7; 32]);
-        let [alice, bob] = ["alice", "bob"].map(|account| token(account).text());
-        let ours = format!("remuda-a70a={alice}");
-        let other = format!("remuda-b81b={bob}");
+        let [alice, bob] = ["alice", "bob"].map(|account| token(account).masked(KEY).text());
+        let ours = format!("remuda-a70a-0badcafe={alice}");
+        let other = format!("remuda-b81b-0badcafe={bob}");
         assert_eq!(token_sent("127.0.0.1:7402", &[&other, &ours]), Some(token("alice").header()));
         assert_eq!(token_sent("127.0.0.1:7402", &[&other]), None);
     }

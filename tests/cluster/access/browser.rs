@@ -14,11 +14,14 @@ use super::{account, require_accounts};
 use crate::api::console::{HttpResponse, ask, connect, read_event};
 use crate::fixture::cluster::{Cluster, ClusterOptions, limits, until, with_cluster};
 
+/// The key with which the page masks its cookie.
+const KEY: &str = "0badcafe-6f1d-4c52-9e37-5a8b20d4c791";
+
 /// Signs in at the first replica, retrying until it accepts the token, and returns the session cookie.
 async fn sign_in(cluster: &Cluster, token: &AccessToken) -> Result<String> {
     let given = json!({"token": token.text()}).to_string();
     let answer = until("the replica to know the account", limits::WAIT, async || {
-        let answer = ask(cluster, "POST /api/session", &given, &[])?;
+        let answer = ask(cluster, "POST /api/session", &given, &[("remuda-key", KEY)])?;
         Ok((answer.status == 200).then_some(answer))
     })
     .await?;
@@ -30,7 +33,24 @@ async fn sign_in(cluster: &Cluster, token: &AccessToken) -> Result<String> {
 /// Calls a `WorkerService` method on worker `w-1` through the console, authenticated by `cookie`.
 fn call_worker_method(cluster: &Cluster, cookie: &str, method: &str) -> Result<HttpResponse> {
     let request = json!({"name": "pools/default/workers/w-1", "actor": "console"}).to_string();
-    ask(cluster, &format!("POST /api/remuda.v1.WorkerService/{method}"), &request, &[("cookie", cookie)])
+    ask(
+        cluster,
+        &format!("POST /api/remuda.v1.WorkerService/{method}"),
+        &request,
+        &[("cookie", cookie), ("remuda-key", KEY)],
+    )
+}
+
+/// Checks that a server on another port, to which the browser also sends the cookie, gains nothing from it.
+fn check_cookie_alone(cluster: &Cluster, cookie: &str, token: &AccessToken) -> Result<()> {
+    ensure!(!cookie.contains(&token.text()), "the cookie contains the token");
+    for key in ["", "0badcafe-0000-4000-8000-000000000000"] {
+        let headers = [("cookie", cookie), ("remuda-key", key)];
+        let call = ask(cluster, "POST /api/remuda.v1.PoolService/ListPools", "{}", &headers)?;
+        let stream = ask(cluster, &format!("GET /api/live?key={key}"), "", &headers)?;
+        ensure!(call.status == 401 && stream.status == 401, "{call:?} {stream:?}");
+    }
+    Ok(())
 }
 
 #[test]
@@ -61,7 +81,8 @@ fn console_users_are_limited_to_their_account_permissions() {
         })
         .await?;
 
-        let operator = sign_in(cluster, &operator).await?;
+        let (token, operator) = (&operator, sign_in(cluster, &operator).await?);
+        check_cookie_alone(cluster, &operator, token)?;
         for method in ["CordonWorker", "UncordonWorker"] {
             let given = call_worker_method(cluster, &operator, method)?;
             ensure!(given.status == 200, "{method}: {given:?}");
@@ -70,7 +91,7 @@ fn console_users_are_limited_to_their_account_permissions() {
         let cordoned = events.iter().find(|event| event.kind == "WORKER_CORDONED").context("an event")?;
         ensure!(cordoned.actor == "accounts/operator (console)", "{cordoned:?}");
 
-        let mut stream = connect(cluster, "GET /api/live", "", &[("cookie", &operator)])?;
+        let mut stream = connect(cluster, &format!("GET /api/live?key={KEY}"), "", &[("cookie", &operator)])?;
         let (state, _) = read_event(&mut stream, "state", |_| true)?;
         ensure!(state["write"] == true, "{state}");
         cluster

@@ -33,6 +33,17 @@ const PROXY_LOGIN_CODE = "http_login";
 export const needsProxyLogin = (error) =>
   error instanceof ApiError && [PROXY_LOGIN_CODE, "http_401"].includes(error.code);
 
+const KEY_STORAGE_NAME = `remuda-key ${API}`;
+
+/** Returns the key that unmasks the sign-in cookie, or an empty string if nobody has signed in at this address. */
+export function sessionKey() {
+  try {
+    return localStorage.getItem(KEY_STORAGE_NAME) ?? "";
+  } catch {
+    return "";
+  }
+}
+
 /** A failed call. An empty `code` means that the replica did not respond, so the call may have taken effect. */
 export class ApiError extends Error {
   /** @param {{code?: string, message?: string, reason?: string, remedy?: string, facts?: Record<string, string>}} problem */
@@ -56,7 +67,7 @@ async function post(path, request) {
   try {
     response = await fetch(API + path, {
       method: "POST",
-      headers: { "content-type": "application/json", "remuda-console": "1" },
+      headers: { "content-type": "application/json", "remuda-console": "1", "remuda-key": sessionKey() },
       body: JSON.stringify(request),
       redirect: "manual",
       signal: controller.signal,
@@ -86,7 +97,10 @@ async function post(path, request) {
 export const call = (method, request = {}) => post(`remuda.v1.${method}`, request);
 
 /** Signs in with an access token, or signs out if the token is empty. @param {string} token @returns {Promise<any>} */
-export const setSession = (token) => post("session", { token });
+export async function setSession(token) {
+  if (!sessionKey()) localStorage.setItem(KEY_STORAGE_NAME, crypto.randomUUID());
+  return await post("session", { token });
+}
 
 /**
  * Calls `read` until it no longer fails with `PAGE_EXPIRED`, up to `maxAttempts` times.

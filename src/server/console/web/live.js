@@ -5,7 +5,7 @@
 // the lock and the stream after a while. If Web Locks are unavailable, as over plain HTTP from another machine, each
 // visible tab opens its own stream.
 
-import { API } from "./api.js";
+import { API, sessionKey } from "./api.js";
 
 /** @typedef {import("./types.d.ts").Messages} Messages */
 /** @typedef {keyof Messages} Kind */
@@ -79,9 +79,8 @@ function open() {
   close();
   currentQuery = next;
   const brief = Date.now() < pollUntil;
-  const stream = new EventSource(
-    `${API}live?${currentQuery}&after=${encodeURIComponent(resumeToken)}${brief ? "&brief=1" : ""}`,
-  );
+  const parameters = new URLSearchParams({ after: resumeToken, key: sessionKey(), ...(brief ? { brief: "1" } : {}) });
+  const stream = new EventSource(`${API}live?${currentQuery}&${parameters}`);
   source = stream;
   let received = false;
   const resetSilenceTimer = () => {

@@ -1,4 +1,4 @@
-// Signs in and out with an access token. The token is stored in an HttpOnly cookie, which scripts cannot read.
+// Signs in and out with an access token. The token is masked in an HttpOnly cookie, which scripts cannot read.
 // Without an account, users give a name for their actions instead.
 import { ApiError, setSession } from "./api.js";
 import { h } from "./dom.js";
