@@ -24,7 +24,8 @@ def dev() -> Iterator[Dev]:
 @pytest.fixture
 def directory(dev: Dev) -> Iterator[Path]:
     """A directory for one test. Its name is unique, and so are the job keys that are derived from it."""
-    with TemporaryDirectory(dir=dev.directory) as name:
+    # A random name may end with an underscore, but a job key may not.
+    with TemporaryDirectory(suffix="-test", dir=dev.directory) as name:
         yield Path(name)
 
 
