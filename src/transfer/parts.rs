@@ -8,9 +8,12 @@ use remuda_wire::agent::v1::copy_part::Part;
 
 use super::limits;
 
-/// Writes one length-delimited message.
-pub(super) fn write_message(to: &mut impl Write, message: &impl Message) -> io::Result<()> {
-    to.write_all(&message.encode_length_delimited_to_vec())
+/// Writes one length-delimited message through `buffer`. With a new buffer for each chunk of a large file, the C
+/// library would keep returning that memory to the kernel.
+pub(super) fn write_message(to: &mut impl Write, message: &impl Message, buffer: &mut Vec<u8>) -> io::Result<()> {
+    buffer.clear();
+    message.encode_length_delimited(buffer)?;
+    to.write_all(buffer)
 }
 
 /// Decodes the length-delimited protobuf messages of a copy stream.

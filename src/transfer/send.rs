@@ -32,6 +32,7 @@ pub fn name_of(path: &Path) -> OsString {
 #[derive(Debug)]
 pub struct Sender<'a, W: Write> {
     to: BufWriter<W>,
+    buffer: Vec<u8>,
     report: &'a mut Report,
     /// The hard-linked files sent so far, mapping device and inode to the path in the copy.
     sent: HashMap<(u64, u64), PathBuf>,
@@ -40,7 +41,8 @@ pub struct Sender<'a, W: Write> {
 impl<'a, W: Write> Sender<'a, W> {
     /// Creates a sender that writes to the stream `to`.
     pub fn new(to: W, report: &'a mut Report) -> Self {
-        Self { to: BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to), report, sent: HashMap::new() }
+        let to = BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to);
+        Self { to, buffer: Vec::new(), report, sent: HashMap::new() }
     }
 
     /// Sends a file or directory, following `path` if it is a symlink. Unreadable files are reported and skipped.
@@ -113,7 +115,7 @@ impl<'a, W: Write> Sender<'a, W> {
     }
 
     fn add(&mut self, part: Part) -> io::Result<()> {
-        parts::write_message(&mut self.to, &CopyPart { part: Some(part) })
+        parts::write_message(&mut self.to, &CopyPart { part: Some(part) }, &mut self.buffer)
     }
 
     fn send_directory(&mut self, root: &Path, name: OsString, found: &Metadata) -> io::Result<()> {

@@ -21,7 +21,7 @@ fn report() -> (Report, Arc<Mutex<Vec<String>>>) {
 }
 
 fn encode_part(part: Part, stream: &mut Vec<u8>) {
-    parts::write_message(stream, &CopyPart { part: Some(part) }).unwrap();
+    parts::write_message(stream, &CopyPart { part: Some(part) }, &mut Vec::new()).unwrap();
 }
 
 fn sent(sources: &[&Path]) -> (Vec<u8>, Vec<String>) {

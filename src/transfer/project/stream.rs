@@ -16,12 +16,13 @@ const COMPRESSION_LEVEL: i32 = 3;
 /// Encodes and compresses the messages of a project sync.
 pub(super) struct SyncStreamWriter<W: Write> {
     to: zstd::Encoder<'static, CountingWriter<BufWriter<W>>>,
+    buffer: Vec<u8>,
 }
 
 impl<W: Write> SyncStreamWriter<W> {
     pub(super) fn new(to: W) -> io::Result<Self> {
         let to = CountingWriter { inner: BufWriter::with_capacity(limits::WRITE_BUFFER_BYTES, to), bytes: 0 };
-        Ok(Self { to: zstd::Encoder::new(to, COMPRESSION_LEVEL)? })
+        Ok(Self { to: zstd::Encoder::new(to, COMPRESSION_LEVEL)?, buffer: Vec::new() })
     }
 
     /// Returns the compressed size of the stream so far. Between flushes it lags by about one zstd block, 128 KiB.
@@ -34,7 +35,7 @@ impl<W: Write> SyncStreamWriter<W> {
     }
 
     pub(super) fn add(&mut self, part: Part) -> io::Result<()> {
-        parts::write_message(&mut self.to, &ProjectPart { part: Some(part) })
+        parts::write_message(&mut self.to, &ProjectPart { part: Some(part) }, &mut self.buffer)
     }
 
     /// Writes a message and flushes the stream, because the other side is waiting for it.
