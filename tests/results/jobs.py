@@ -269,6 +269,9 @@ class Job:
         # The fetch may have dated the user's later edits after its results, even if a later job has built them.
         if checkout.written != self.expected.written:
             self.pool.last_on_worker.clear()
+        # If the job has rewritten a touched source, its own object is up to date, as after a local run.
+        rewritten = (path for path in checkout.written if contents(before, path) != contents(after, path))
+        checkout.written = checkout.written | {path: min(checkout.written[path], self.submitted) for path in rewritten}
         checkout.make(in_copy=True)
 
     def check_change(self, path: str, before: Files, after: Files) -> None:
