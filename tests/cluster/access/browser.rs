@@ -67,7 +67,7 @@ fn console_users_are_limited_to_their_account_permissions() {
             let answer = ask(cluster, what, body, &[])?;
             ensure!(answer.status == 401 && answer.body.contains("TOKEN_NEEDED"), "{what}: {answer:?}");
         }
-        let mut stream = connect(cluster, "GET /api/live?pools=-", "", &[("cookie", &viewer)])?;
+        let mut stream = connect(cluster, &format!("GET /api/live?pools=-&key={KEY}"), "", &[("cookie", &viewer)])?;
         let (state, _) = read_event(&mut stream, "state", |_| true)?;
         ensure!(state["account"] == "accounts/viewer" && state["write"] == false, "{state}");
         ensure!(state["pools"] == json!([]), "pools of others are shown: {state}");
