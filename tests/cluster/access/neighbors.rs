@@ -148,18 +148,19 @@ async fn watch(
     Ok(EventServiceClient::new(channel.clone()).watch_events(request).await?.into_inner())
 }
 
-/// Reads a watch to its end. Returns its events, the names of its initial workers, and the number of its messages.
+/// Reads a watch to its end. Returns its events, the names of its initial workers, and the size of its largest
+/// message.
 async fn read_all(mut stream: Streaming<v1::WatchEventsResponse>) -> Result<(Vec<v1::Event>, Vec<String>, usize)> {
     let mut events = Vec::new();
     let mut workers = Vec::new();
-    let mut messages = 0;
+    let mut largest = 0;
     while let Some(message) = tokio::time::timeout(limits::WAIT, stream.message()).await?? {
+        largest = largest.max(prost::Message::encoded_len(&message));
         ensure!(!message.more || message.resume_token.is_empty(), "a part of a revision has a resume token");
         events.extend(message.events);
         workers.extend(message.initial.into_iter().map(|worker| worker.name));
-        messages += 1;
     }
-    Ok((events, workers, messages))
+    Ok((events, workers, largest))
 }
 
 #[test]
@@ -183,7 +184,7 @@ fn unread_watches_take_bounded_memory_and_others_miss_nothing() {
         let stalled = endpoint.initial_stream_window_size(1_024).connect().await?;
         let past = v1::WatchEventsRequest { start_revision: 1, no_follow: true, ..Default::default() };
         let present = v1::WatchEventsRequest { send_initial: true, no_follow: true, ..Default::default() };
-        let (events, _, messages) = read_all(watch(&reading, &noisy, past.clone()).await?).await?;
+        let (events, _, full_size) = read_all(watch(&reading, &noisy, past.clone()).await?).await?;
 
         let before = resident_megabytes(cluster)?;
         let mut unread = Vec::new();
@@ -192,20 +193,20 @@ fn unread_watches_take_bounded_memory_and_others_miss_nothing() {
         }
         until("the quota", limits::WAIT, async || Ok(refusals(cluster, "unsent_bytes").ok())).await?;
 
-        let (slowed_events, _, slowed_messages) = read_all(watch(&reading, &noisy, past.clone()).await?).await?;
-        ensure!(slowed_events.starts_with(&events) && slowed_messages > 4 * messages);
+        let (slowed_events, _, slowed_size) = read_all(watch(&reading, &noisy, past.clone()).await?).await?;
+        ensure!(slowed_events.starts_with(&events) && 4 * slowed_size < full_size);
         let (_, slowed_workers, _) = read_all(watch(&reading, &noisy, present.clone()).await?).await?;
         let (_, workers, _) = read_all(watch(&reading, &quiet, present).await?).await?;
         ensure!(workers.len() == 1_000 && slowed_workers == workers);
-        ensure!(read_all(watch(&reading, &quiet, past.clone()).await?).await?.2 < 2 * messages);
+        ensure!(read_all(watch(&reading, &quiet, past.clone()).await?).await?.2 > full_size / 2);
 
         let grown = resident_megabytes(cluster)?.saturating_sub(before);
         ensure!(grown < 100, "the unread watches take {grown} MB");
 
         drop(unread);
         until("the release of the quota", limits::WAIT, async || {
-            let (_, _, now) = read_all(watch(&reading, &noisy, past.clone()).await?).await?;
-            Ok((now < 2 * messages).then_some(()))
+            let (_, _, size) = read_all(watch(&reading, &noisy, past.clone()).await?).await?;
+            Ok((size > full_size / 2).then_some(()))
         })
         .await
     });
