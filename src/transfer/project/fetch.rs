@@ -106,6 +106,24 @@ impl Staging {
     /// Returns an unused temporary path in the nearest existing parent of a file that is being fetched. Missing parents
     /// are not created yet, because the user may have deleted them.
     fn path_for(&mut self, tree: &mut ProjectTree, path: &[u8]) -> io::Result<PathBuf> {
+        // A directory cannot have been replaced while it holds the staging directory, so it needs no second check.
+        let parent = tree.path(parent_of(path).unwrap_or_default());
+        let stage = match self.current.take() {
+            Some(stage) if stage.0.parent() == Some(&parent) => stage,
+            previous => self.stage_near(tree, path, previous)?,
+        };
+
+        let new = self.current.insert(stage).0.join("new");
+        ignore_not_found(fs::remove_file(&new)).map(|()| new)
+    }
+
+    /// Returns a staging directory in the nearest existing parent of `path`, which may be the `previous` one.
+    fn stage_near(
+        &mut self,
+        tree: &mut ProjectTree,
+        path: &[u8],
+        previous: Option<StagingDirectory>,
+    ) -> io::Result<StagingDirectory> {
         let mut parents = std::iter::successors(parent_of(path), |directory| parent_of(directory));
         let existing =
             parents.find_map(|parent| Some((parent, tree.metadata(parent).ok()?.filter(fs::Metadata::is_dir)?)));
@@ -114,10 +132,8 @@ impl Staging {
         }
         let parent = tree.path(existing.map(|(parent, _)| parent).unwrap_or_default());
 
-        let reusable = self.current.take().filter(|stage| stage.0.parent() == Some(&parent));
-        let stage = reusable.map_or_else(|| StagingDirectory::create(&parent, false), Ok)?;
-        let new = self.current.insert(stage).0.join("new");
-        ignore_not_found(fs::remove_file(&new)).map(|()| new)
+        let reusable = previous.filter(|stage| stage.0.parent() == Some(&parent));
+        reusable.map_or_else(|| StagingDirectory::create(&parent, false), Ok)
     }
 
     /// Removes the staging directory. A directory that was fetched only in part gets its earlier time back, because it

@@ -10,8 +10,9 @@ use super::{PATH_MAX, protocol_error};
 use crate::limits;
 use crate::parts::{self, PartReader};
 
-/// The zstd compression level. This is zstd's default, which is faster than most disks and networks.
-const COMPRESSION_LEVEL: i32 = 3;
+/// The zstd compression level. The default, 3, saves another tenth on source code and executables. But it takes twice
+/// as long for those, and five times as long for data such as checksums, which makes it slower than a local network.
+const COMPRESSION_LEVEL: i32 = 1;
 
 /// Encodes and compresses the messages of a project sync.
 pub(super) struct SyncStreamWriter<W: Write> {
