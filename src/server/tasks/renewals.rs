@@ -3,9 +3,11 @@
 //! Each replica batches the renewals of its own clients. However many leases there are, the cluster normally writes at
 //! most one command per replica and tick.
 //!
-//! The first renewal after an idle tick is proposed immediately, and later ones wait for the next tick. The coordinator
-//! proposes queued renewals before any commands that are due, so a lease does not expire while its renewal is queued
-//! here.
+//! The first renewal after an idle tick is proposed immediately, and later ones wait for the next tick. The tick after
+//! a batch of one call is short, because a script that runs `remuda exec` repeatedly waits for each of its renewals.
+//!
+//! The coordinator proposes queued renewals before any commands that are due, so a lease does not expire while its
+//! renewal is queued here.
 //!
 //! A job that had to queue cannot start until a renewal has claimed its lease, so such a renewal does not wait for a
 //! tick. This happens only once for each lease.
@@ -40,8 +42,10 @@ use crate::raft::propose::{Committed, ProposeError, Proposed};
 mod limits {
     use std::time::Duration;
 
-    /// The minimum interval between batches of renewals.
+    /// The minimum interval after a batch that has combined several calls.
     pub(super) const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+    /// The minimum interval after a batch of one call. Several callers soon share one, which lengthens the next.
+    pub(super) const SINGLE_CALL_INTERVAL: Duration = Duration::from_millis(15);
     /// The maximum number of lease renewals in one command, chosen so that the log entry can be replicated within one
     /// batching interval.
     pub(super) const MAX_RENEWALS_PER_COMMAND: usize = 1_000;
@@ -233,10 +237,11 @@ impl Renewals {
                 () = self.arrived.notified() => {}
                 () = self.closing.cancelled() => break,
             }
+            let is_shared = self.queue.lock().len() > 1;
             let renewals = self.clone();
             // Spawn the flush so that the next batch does not wait for this one's result.
             tokio::spawn(async move { renewals.flush().await });
-            tokio::time::sleep(limits::BATCH_INTERVAL).await;
+            tokio::time::sleep(if is_shared { limits::BATCH_INTERVAL } else { limits::SINGLE_CALL_INTERVAL }).await;
         }
         self.flush().await;
     }
