@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use remuda_registry::refusal::Refusal;
 use remuda_registry::row::{self, ReturnRow, RunRow};
 use remuda_registry::worker::{StateKind, Step};
@@ -142,15 +143,22 @@ pub(crate) async fn list(
     let page = replica.page(About::filtered(&parent), token, query, request.read.as_ref(), deadline).await?;
     let mut before = row::return_id(&page.after).unwrap_or(Token(u64::MAX));
     let mut builder = PageBuilder::new(size, page.after.clone());
-    let mut reader = ReturnReader::new(replica, &page.rows);
+    let reader = ReturnReader { replica, rows: &page.rows };
 
     let (returns, last) = 'page: loop {
         // Read one extra item to find out whether there is another page.
-        let count = limits::RETURNS_PER_READ.min(builder.room() + 1);
+        let count = builder.room() + 1;
         let ids = newest_returns(replica, &page.rows, &parent, before, count).await?;
-        for ((id, _), found) in ids.iter().zip(reader.read(&ids).await?) {
-            if !builder.add(id.0.to_be_bytes().to_vec(), found.map(|(ret, _)| ret)) {
-                break 'page builder.partial();
+
+        // The storage thread reads the next batch while this task decodes one.
+        let reads: Vec<_> = ids.chunks(limits::RETURNS_PER_READ).map(|batch| reader.read(batch)).collect();
+        let mut batches = stream::iter(reads).buffered(2);
+        let mut unread = ids.iter();
+        while let Some(batch) = batches.try_next().await? {
+            for (found, (id, _)) in batch.into_iter().zip(&mut unread) {
+                if !builder.add(id.0.to_be_bytes().to_vec(), found.map(|(ret, _)| ret)) {
+                    break 'page builder.partial();
+                }
             }
         }
 
@@ -208,7 +216,8 @@ async fn read_return_record(
     worker: &WorkerId,
     token: Token,
 ) -> Result<(v1::Return, Revision), Failure> {
-    if let Some(found) = ReturnReader::new(replica, rows).read(&[(token, worker.clone())]).await?.pop().flatten() {
+    let reader = ReturnReader { replica, rows };
+    if let Some(found) = reader.read(&[(token, worker.clone())]).await?.pop().flatten() {
         return Ok(found);
     }
 
@@ -223,23 +232,20 @@ async fn read_return_record(
 struct ReturnReader<'a> {
     replica: &'a Replica,
     rows: &'a Rows,
-    /// For each log entry whose events have been read, the workers that became Available in it, with the entry's term.
-    admissions: HashMap<Revision, HashMap<WorkerId, u64>>,
 }
 
-impl<'a> ReturnReader<'a> {
-    fn new(replica: &'a Replica, rows: &'a Rows) -> Self {
-        Self { replica, rows, admissions: HashMap::new() }
-    }
+/// The term in which a worker became Available, by the log entry that admitted it.
+type Admissions = HashMap<(Revision, WorkerId), u64>;
 
+impl ReturnReader<'_> {
     /// Returns each of these returns in protobuf form, with the revision that it reflects. The result has `None` for
     /// one that the rows lack, or that has been deleted since.
-    async fn read(&mut self, ids: &[(Token, WorkerId)]) -> Result<Vec<Option<(v1::Return, Revision)>>, Failure> {
+    async fn read(&self, ids: &[(Token, WorkerId)]) -> Result<Vec<Option<(v1::Return, Revision)>>, Failure> {
         let stored = self.read_rows(ids).await?;
         let ends = stored.iter().flatten().filter_map(|(row, _)| Some(row.end.as_ref()?.ended.revision));
-        self.read_admissions(ends.collect()).await?;
+        let admissions = self.read_admissions(ends.collect()).await?;
 
-        Ok(stored.into_iter().map(|stored| stored.map(|(row, runs)| self.to_proto(&row, &runs))).collect())
+        Ok(stored.into_iter().map(|stored| stored.map(|(row, runs)| self.to_proto(&row, &runs, &admissions))).collect())
     }
 
     /// Reads the row of each return, and those of its finished runs.
@@ -267,31 +273,30 @@ impl<'a> ReturnReader<'a> {
         runs.into_iter().map(decode).collect::<Result<_, row::RowError>>().map_err(Failure::unreadable)
     }
 
-    /// Adds these log entries to `admissions`.
-    async fn read_admissions(&mut self, mut revisions: BTreeSet<Revision>) -> Result<(), Failure> {
-        revisions.retain(|revision| !self.admissions.contains_key(revision));
+    /// Finds the workers that became Available in these log entries.
+    async fn read_admissions(&self, revisions: BTreeSet<Revision>) -> Result<Admissions, Failure> {
+        let mut admissions = Admissions::new();
         if revisions.is_empty() {
-            return Ok(());
+            return Ok(admissions);
         }
 
         let keys = revisions.iter().map(|revision| row::events_key(*revision)).collect();
         for (revision, value) in revisions.into_iter().zip(self.rows.get_many(keys).await.map_err(Failure::unreadable)?)
         {
             let events = value.map(|value| row::decode_events(&value)).transpose().map_err(Failure::unreadable)?;
-            let admitted = self.admissions.entry(revision).or_default();
             for event in events.iter().flatten() {
                 if let EventKind::Worker(moved) = &event.fact
                     && moved.step == Some(Step::Admit)
                     && moved.to == Some(StateKind::Available)
                 {
-                    admitted.insert(moved.worker.clone(), event.term);
+                    admissions.insert((revision, moved.worker.clone()), event.term);
                 }
             }
         }
-        Ok(())
+        Ok(admissions)
     }
 
-    fn to_proto(&self, row: &ReturnRow, runs: &[RunRow]) -> (v1::Return, Revision) {
+    fn to_proto(&self, row: &ReturnRow, runs: &[RunRow], admissions: &Admissions) -> (v1::Return, Revision) {
         let node = &self.replica.node;
         let (open, now, waiting, revision) = node.read(|state| {
             let cleaning = row.end.is_none().then(|| state.worker(&row.worker)?.cleaning()).flatten();
@@ -303,7 +308,7 @@ impl<'a> ReturnReader<'a> {
         let shown = if open.is_some() { self.rows.revision().max(revision) } else { self.rows.revision() };
 
         let ended = row.end.as_ref().map(|end| end.ended.revision);
-        let admitted = ended.and_then(|ended| Some((ended, *self.admissions.get(&ended)?.get(&row.worker)?)));
+        let admitted = ended.and_then(|ended| Some((ended, *admissions.get(&(ended, row.worker.clone()))?)));
         let ret = return_to_proto(ReturnParts { row, runs, open: open.as_ref(), admitted, now });
         (v1::Return { waiting, ..ret }, shown)
     }

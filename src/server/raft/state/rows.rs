@@ -209,8 +209,11 @@ fn serve(database: &Database, queue: &mpsc::Receiver<RowRequest>) {
                 held.insert(number, snapshot);
             }
             RowRequest::Get(number, keys, reply) => {
-                let get = |key| held.get(&number).map_or(Ok(None), |snapshot| snapshot.get(key).map_err(storage));
-                let _ = reply.send(keys.into_iter().map(get).collect::<io::Result<_>>().inspect_err(record_damage));
+                let values = match held.get(&number) {
+                    Some(snapshot) => snapshot.multi_get(keys).into_iter().map(|it| it.map_err(storage)).collect(),
+                    None => Ok(vec![None; keys.len()]),
+                };
+                let _ = reply.send(values.inspect_err(record_damage));
             }
             RowRequest::Scan(number, range, reply) => {
                 let rows = held.get(&number).map_or_else(|| Ok(Vec::new()), |snapshot| scan(snapshot, range));
