@@ -59,8 +59,7 @@ mod limits {
     pub(super) const OUTPUT_TAIL_BYTES: usize = 300;
     /// The maximum size in bytes of the log that holds the output of the pool's `root.prepare` command.
     pub(super) const MAX_LOG_BYTES: u64 = 16 << 20;
-    /// How often one build copies a source that keeps changing. The last copy is used, so that a directory with an
-    /// active log file still gets a template.
+    /// How often one build copies a source that keeps changing, before it fails.
     pub(super) const MAX_COPIES: u32 = 3;
 }
 
@@ -177,14 +176,17 @@ impl TemplateBuilder {
         }
 
         // A copy of a source that was replaced or edited in the meantime may be incomplete.
-        self.copy_source(template, settings, control).await?;
-        for _ in 1..limits::MAX_COPIES {
-            if template.is_of_host || template.fingerprint == self.source_fingerprint(&settings.from, control).await? {
+        let from = &settings.from;
+        for copies in 1.. {
+            self.copy_source(template, settings, control).await?;
+            if template.is_of_host || template.fingerprint == self.source_fingerprint(from, control).await? {
                 break;
+            } else if copies == limits::MAX_COPIES {
+                let cause = format!("root.from: {from} keeps changing while it is copied; stop what writes to it");
+                return Err(io::Error::other(cause).into());
             }
             let outdated = base.clone();
             run_blocking(move || Ok(fs::remove_dir_all(outdated)?)).await?;
-            self.copy_source(template, settings, control).await?;
         }
         source::check_base_layer(&base, &settings.from)?;
 

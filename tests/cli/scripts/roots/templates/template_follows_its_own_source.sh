@@ -82,6 +82,20 @@ ln -sfn last ~/release; touch ~/signals/go; deadline=$((SECONDS + 60))
 when "job 'grep last /version' || ((SECONDS > $deadline))"; job 'stat -c "%F %a" /fifo'
 #> fifo 640
 
+## a source changes during two copies, and then during every copy
+tar -cf ~/busy.tar -C ~/system .; ln ~/busy.tar ~/busier.tar; mkdir ~/wrapper; echo 2 > ~/changes
+cat > ~/wrapper/tar << END
+#!/bin/sh
+left=\$(cat $HOME/changes); [ \$left = 0 ] || { echo \$((left - 1)) > $HOME/changes; echo >> $HOME/busy.tar; }
+exec $(command -v tar) "\$@"
+END
+chmod +x ~/wrapper/tar; PATH=~/wrapper:$PATH dev --root ~/system
+set_root root.from=$HOME/busy.tar; job 'echo built'; cat ~/changes
+#> built
+#> 0
+echo 1000 > ~/changes; set_root root.from=$HOME/busier.tar; failed_builds
+#> {}/busier.tar keeps changing while it is copied; stop what writes to it{}
+
 ## two pools fetch to one path
 echo "cp -a $HOME/system/. $HOME/shared; echo \$1 | tee $HOME/shared/version >> $HOME/fetches" > ~/fetch
 WORKERS=0 dev --root ~/system; remuda pool create next --set health.disk_free_bytes=10MiB > /dev/null
