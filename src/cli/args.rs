@@ -138,7 +138,7 @@ All keystrokes are sent to the worker, including Ctrl-C. To leave an unresponsiv
 
 The lease is renewed while the shell is open, and the shell is closed when the lease ends. \
 If the connection breaks, the shell
-keeps running and remuda reconnects. It gives up with status 125 if the worker stays unreachable for a minute.
+keeps running and remuda reconnects. It gives up with status 125 once --host-timeout has passed.
 
 Examples:
   remuda shell

@@ -426,7 +426,7 @@ reasons! {
          automatically."
     TOO_MANY_CLASSES(TooManyClasses) Cluster ResourceExhausted Absent 0
         "The workers of the pool have too many distinct sets of labels."
-        "Each host has its own set. Upgrade the cluster, use another pool, or move unique labels to annotations."
+        "Each host has its own set. Use another pool, or move unique labels to annotations."
     NO_AVAILABLE_WORKER(NoAvailableWorker) Cluster ResourceExhausted Absent 1000
         "No matching worker is free, or a limit of the pool holds the job back."
         "Retry later, wait for longer, or add workers."

@@ -112,8 +112,8 @@ fn check_cluster_is_new(args: &ClusterInitArgs, login_path: &Path, ca_directory:
     if login_path.exists() || args.change {
         return Err(Failure::File(format!(
             "the CA of the cluster {name} is not in {}, and its replicas and hosts would not trust a new one. Restore \
-             that directory from your backup. If it is lost, follow \"Replace the CA\" in the manual's security page, \
-             which keeps all data. For a new cluster, choose another name",
+             that directory from your backup. If it is lost, follow \"Replace the CA\" in the manual's page on \
+             certificates, which keeps all data. For a new cluster, choose another name",
             ca_directory.display()
         )));
     }

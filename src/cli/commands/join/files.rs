@@ -70,8 +70,8 @@ impl Layout {
             Some(_) => Err(Failure::File(format!(
                 "the {source} belongs to another cluster than this machine, whose CA is in {}. If the cluster's CA has \
                  been replaced since, get a new {source}. If the CA was lost, restore its directory from your backup, \
-                 or follow \"Replace the CA\" in the manual's security page. Keep {}, which may hold the cluster's \
-                 only data",
+                 or follow \"Replace the CA\" in the manual's page on certificates. Keep {}, which may hold the \
+                 cluster's only data",
                 path.display(),
                 self.data_root.display()
             ))),

@@ -43,7 +43,7 @@ impl PoolSpec {
     fn folders_warning(&self) -> Option<String> {
         let remedy = |otherwise| match self.given_settings() {
             Some(_) => otherwise,
-            None => "apply the pool's settings again once the cluster has feature level 7",
+            None => "apply the pool's settings again",
         };
         if self.plan.neglects_folders() {
             return Some(format!(
