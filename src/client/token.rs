@@ -77,10 +77,8 @@ impl Credentials {
 
 fn read_token_file(path: &Path) -> Result<TokenHeader, Box<dyn std::error::Error>> {
     let bytes = std::fs::read(path)?;
-    // PowerShell writes UTF-16, in which each character of a token is followed by a zero byte.
-    let wide: Option<Vec<u8>> =
-        bytes.strip_prefix(b"\xff\xfe").map(|wide| wide.iter().copied().filter(|byte| *byte != 0).collect());
-    Ok(header(&AccessToken::parse(&String::from_utf8_lossy(&wide.unwrap_or(bytes)))?))
+    // A byte order mark selects the encoding, such as the UTF-16 that PowerShell writes.
+    Ok(header(&AccessToken::parse(&encoding_rs::UTF_8.decode(&bytes).0)?))
 }
 
 fn header(token: &AccessToken) -> TokenHeader {

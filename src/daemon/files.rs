@@ -99,7 +99,7 @@ pub fn name(path: &Path) -> Cow<'_, Path> {
     if is_stream(path) { Cow::Borrowed(Path::new("standard input")) } else { Cow::Borrowed(path) }
 }
 
-/// Reads a text file, or standard input if `path` is `-`.
+/// Reads a text file, or standard input if `path` is `-`. A byte order mark is removed.
 ///
 /// # Errors
 /// Fails if the file cannot be read, is too large, or is neither UTF-8 nor UTF-16 with a byte order mark. Also fails if
@@ -119,14 +119,13 @@ fn read_all(from: impl Read) -> io::Result<String> {
     if from.take(MAX_INPUT_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_INPUT_FILE_BYTES {
         return Err(io::Error::other(format!("is longer than {} MiB", MAX_INPUT_FILE_BYTES >> 20)));
     }
-    // PowerShell writes UTF-16.
-    let text = match bytes.strip_prefix(b"\xff\xfe").map(<[u8]>::as_chunks) {
-        Some((units, [])) => {
-            String::from_utf16(&units.iter().copied().map(u16::from_le_bytes).collect::<Vec<_>>()).ok()
+    // A byte order mark selects the encoding, such as the UTF-16 that PowerShell writes.
+    match encoding_rs::UTF_8.decode(&bytes) {
+        (text, _, false) => Ok(text.into_owned()),
+        (_, encoding, true) => {
+            Err(io::Error::new(io::ErrorKind::InvalidData, format!("is not valid {} text", encoding.name())))
         }
-        _ => String::from_utf8(bytes).ok(),
-    };
-    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "is not valid UTF-8 text"))
+    }
 }
 
 /// Creates a directory that only its owner can enter. The parent of each new directory is synced, so that a crash
@@ -158,6 +157,17 @@ pub fn make_private_folder(directory: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reads_marked_text_and_names_the_encoding_of_damaged_text() {
+        for bytes in
+            [&b"\xc3\xa4\r\n"[..], b"\xef\xbb\xbf\xc3\xa4\r\n", b"\xff\xfe\xe4\0\r\0\n\0", b"\xfe\xff\0\xe4\0\r\0\n"]
+        {
+            assert_eq!(read_all(bytes).unwrap(), "ä\r\n", "{bytes:?}");
+        }
+        assert_eq!(read_all(&b"\xe4\n"[..]).unwrap_err().to_string(), "is not valid UTF-8 text");
+        assert_eq!(read_all(&b"\xff\xfea\0b"[..]).unwrap_err().to_string(), "is not valid UTF-16LE text");
+    }
 
     #[test]
     fn tilde_expands_to_home_directory() {

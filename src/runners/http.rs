@@ -116,7 +116,7 @@ impl CiToken {
             }
             Self::Text(text) => text.clone(),
         };
-        let text = text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}');
+        let text = text.trim();
         if text.is_empty() {
             Err(CiServerError::refusal("the CI server's token is empty"))
         } else {

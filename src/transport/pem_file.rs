@@ -122,8 +122,7 @@ impl PemFile {
     /// Returns the file's text. It is decoded as UTF-16 if it has that byte order mark, as files written by PowerShell
     /// do.
     fn text(&self) -> Cow<'_, str> {
-        let Some(utf16) = self.bytes.strip_prefix(b"\xff\xfe") else { return String::from_utf8_lossy(&self.bytes) };
-        String::from_utf16le_lossy(utf16).into()
+        encoding_rs::UTF_8.decode(&self.bytes).0
     }
 
     fn parse_sections<'a>(&self, text: &'a str) -> Result<Vec<PemSection<'a>>, TlsError> {

@@ -25,7 +25,7 @@ pub(super) fn build_runner_config(file: Option<&Path>) -> Result<String, Error> 
 }
 
 fn merge(user_text: &str) -> Result<String, String> {
-    let documents = YamlLoader::load_from_str(user_text.trim_start_matches('\u{feff}'));
+    let documents = YamlLoader::load_from_str(user_text);
     let documents = documents.map_err(|error| format!("invalid YAML: {error}"))?;
     let mut config = match documents.first().map(to_json).transpose()? {
         None | Some(Value::Null) => Map::new(),
