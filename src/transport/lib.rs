@@ -3,7 +3,7 @@
 //! ```text
 //!   files.rs ─ loads and reloads certificates ─┬─> listen.rs  accepts connections: TLS, plaintext, or both
 //!                                              └─> dial.rs    opens connections: trusting a CA or a pinned certificate
-//!   pem_file.rs       parses certificates and keys: pem.rs splits the file, format_hints.rs diagnoses other formats
+//!   pem_file.rs      parses certificates and keys, from the sections that pem.rs finds
 //!   proxy.rs         opens tunnels through an HTTP proxy
 //!   web_proxy.rs     chooses the proxy for requests to web servers
 //!   resolve.rs       resolves host names, and remembers their addresses for DNS outages
@@ -41,7 +41,6 @@ mod custom;
 mod dial;
 mod error_messages;
 mod files;
-mod format_hints;
 mod joint_tasks;
 mod listen;
 #[cfg(feature = "make")]

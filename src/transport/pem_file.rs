@@ -15,10 +15,12 @@ use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{CertificateError, Error, RootCertStore};
 
 use crate::pem::{self, PemSection};
-use crate::{TlsError, format_hints, provider};
+use crate::{TlsError, provider};
 
 /// The size limit for a certificate or key file. A system's bundle of trusted CAs takes about a quarter of it.
 const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
+/// How PEM data begins, both plain and in base64, which is how Kubernetes displays secrets.
+const PEM_MARKERS: [&str; 2] = ["-----BEGIN ", "LS0tLS1CRUdJTi"];
 
 /// The content of a certificate or key file, with its path for error messages.
 pub(crate) struct PemFile {
@@ -33,7 +35,7 @@ impl PemFile {
     /// Fails if the file cannot be read or is too large.
     pub(crate) fn read(path: &Path) -> Result<Self, TlsError> {
         // If the path is itself PEM data, keep it out of the error message, which may be logged.
-        if format_hints::is_pem(path.as_os_str().as_encoded_bytes()) {
+        if PEM_MARKERS.iter().any(|marker| path.to_string_lossy().contains(marker)) {
             return Err(TlsError("expected a file name, but got the content of a certificate or key".to_owned()));
         }
         let error_with_path = |why: &dyn std::fmt::Display| TlsError(format!("cannot read {}: {why}", path.display()));
@@ -168,8 +170,13 @@ impl PemFile {
     }
 
     fn missing_section_error(&self, sections: &[PemSection<'_>], wanted: &str) -> TlsError {
-        let labels: Vec<&str> = sections.iter().map(|section| section.label).collect();
-        self.error_with_path(format_hints::explain_missing_pem(&self.path, &self.bytes, &labels, wanted))
+        self.error_with_path(match sections.first() {
+            Some(section) => format!("it has no {wanted}, but a section labeled {}", section.label),
+            None => "it is not in PEM format. Convert DER with `openssl x509 -inform der` or \
+                     `openssl pkey -inform der`, PKCS#12 with `openssl pkcs12 -nodes`, and base64 with \
+                     `base64 -d`"
+                .to_owned(),
+        })
     }
 
     /// Returns an error about this file, prefixed with its path.

@@ -37,22 +37,20 @@ accepts 'openssl ecparam -name prime256v1 -genkey -out x.key
 ## unusable files
 rejects 'openssl pkcs8 -topk8 -in c/r.key -passout pass:x -out x.key' 'x.key: the key has a passphrase'
 rejects 'openssl ec -in c/r.key -aes128 -passout pass:x -out x.key' 'x.key: the key has a passphrase'
-rejects 'openssl pkey -in c/r.key -outform der -out x.key' \
-  '`openssl pkey -inform der -in x.key -out NEW` converts it to PEM'
-rejects 'openssl x509 -in c/r.pem -outform der -out x.pem' \
-  '`openssl x509 -inform der -in x.pem -out NEW` converts it to PEM'
-rejects 'openssl pkcs12 -export -in c/r.pem -inkey c/r.key -passout pass: -out x.pem' 'in PKCS#12 format'
+rejects 'openssl pkey -in c/r.key -outform der -out x.key' '`openssl pkey -inform der`'
+rejects 'openssl x509 -in c/r.pem -outform der -out x.pem' '`openssl x509 -inform der`'
+rejects 'openssl pkcs12 -export -in c/r.pem -inkey c/r.key -passout pass: -out x.pem' '`openssl pkcs12 -nodes`'
 rejects 'openssl crl2pkcs7 -nocrl -certfile c/r.pem -out x.pem' '`openssl pkcs7 -print_certs -in x.pem'
 rejects 'openssl x509 -in c/r.pem -trustout -out x.pem' '`openssl x509 -in x.pem'
 rejects 'openssl req -new -key c/r.key -subj /CN=r -out x.pem' \
-  'a certificate signing request, which a CA must sign first'
+  'x.pem: it has no certificate, but a section labeled CERTIFICATE REQUEST'
 rejects 'openssl genrsa -out x.key 1024' 'key type is not supported'
 rejects 'ssh-keygen -q -t ed25519 -N "" -f k; mv k x.key' 'in OpenSSH format'
-rejects 'cp c/r.pem x.key' 'x.key: it has no private key, but a certificate'
-rejects 'cp c/r.key x.pem' 'x.pem: it has no certificate, but a private key'
+rejects 'cp c/r.pem x.key' 'x.key: it has no private key, but a section labeled CERTIFICATE'
+rejects 'cp c/r.key x.pem' 'x.pem: it has no certificate, but a section labeled PRIVATE KEY'
 rejects 'cp new/ca.key x.key' 'x.key: it is not the key of the certificate in x.pem'
-rejects 'base64 -w0 c/r.pem > x.pem' '`base64 -d x.pem` prints the PEM'
-rejects '> x.pem' 'x.pem: it is empty'
+rejects 'base64 -w0 c/r.pem > x.pem' '`base64 -d`'
+rejects '> x.pem' 'x.pem: it is not in PEM format'
 rejects 'sed -i 5d x.pem' 'x.pem: line 1: the PEM section that begins here is damaged'
 rejects 'cat c/ca.pem >> x.pem; sed -i \$d x.pem' 'this BEGIN line has no matching END line'
 rejects 'cat c/ca.pem >> x.pem; sed -i "0,/^-----END/{/^-----END/d}" x.pem' \
