@@ -253,7 +253,7 @@ fn is_added_by_pasting(character: char) -> bool {
 
 /// Returns a short hash of `bytes` in hexadecimal.
 pub(crate) fn checksum(bytes: &[u8]) -> String {
-    make::hex(&blake3::hash(bytes).as_bytes()[..CHECKSUM_DIGITS / 2])
+    hex::encode(&blake3::hash(bytes).as_bytes()[..CHECKSUM_DIGITS / 2])
 }
 
 /// Returns `true` if two PEM texts have a certificate in common. One of them may have more while a CA is being

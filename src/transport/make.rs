@@ -6,7 +6,6 @@
 //! | replica | the CA | its hosts, loopback, and the replicas' shared name | as requested, but not beyond the CA's |
 //! | agent | itself | one that is never verified | unlimited, because it is pinned by its fingerprint |
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -155,7 +154,7 @@ fn new_key() -> Result<KeyPair, TlsError> {
 fn certificate_params(names: &[String], subject: &str, key: &KeyPair) -> Result<CertificateParams, TlsError> {
     let mut params = CertificateParams::new(names).map_err(certificate_generation_error)?;
     let digest: Fingerprint = Sha256::digest(key.public_key_raw()).into();
-    params.distinguished_name.push(DnType::CommonName, format!("{subject} {}", hex(&digest[..4])));
+    params.distinguished_name.push(DnType::CommonName, format!("{subject} {}", hex::encode(&digest[..4])));
     Ok(params)
 }
 
@@ -364,14 +363,6 @@ fn host_from_general_name(name: &GeneralName<'_>) -> Option<String> {
         }
         _ => None,
     }
-}
-
-/// Formats `bytes` as lowercase hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 #[cfg(test)]

@@ -46,20 +46,13 @@ impl ExecutionEndpoint {
 impl fmt::Display for ExecutionEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(certificate) = &self.certificate else { return write!(f, "http://{}", self.address) };
-        write!(f, "https://{}#sha256:", self.address)?;
-        certificate.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(f, "https://{}#sha256:{}", self.address, hex::encode(certificate))
     }
 }
 
+/// Parses a fingerprint. Capital digits are rejected, so that each endpoint has only one spelling.
 fn parse_fingerprint(digits: &str) -> Option<[u8; 32]> {
-    let value = |digit: u8| match digit {
-        b'0'..=b'9' => Some(digit - b'0'),
-        b'a'..=b'f' => Some(digit - b'a' + 10),
-        _ => None,
-    };
-    let bytes: Option<Vec<u8>> =
-        digits.as_bytes().chunks(2).map(|pair| Some(value(pair[0])? << 4 | value(*pair.get(1)?)?)).collect();
-    bytes?.try_into().ok()
+    hex::FromHex::from_hex(digits).ok().filter(|bytes| hex::encode(bytes) == digits)
 }
 
 #[cfg(test)]

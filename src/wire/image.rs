@@ -116,7 +116,7 @@ impl ImageName {
         let mut text = self.tag.as_ref().map_or_else(|| last.to_owned(), |tag| format!("{last}-{tag}"));
         text.truncate(LABEL_TEXT_BYTES);
         let hash = Sha256::digest(self.to_string());
-        format!("{text}-{:02x}{:02x}{:02x}", hash[0], hash[1], hash[2])
+        format!("{text}-{}", hex::encode(&hash[..3]))
     }
 }
 

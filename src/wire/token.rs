@@ -56,7 +56,7 @@ impl AccessToken {
         let parts = text.strip_prefix(TOKEN_PREFIX).and_then(|rest| rest.rsplit_once('_'));
         let (account, digits) = parts.ok_or(MalformedToken)?;
         let account = name::account(account).map_err(|_| MalformedToken)?;
-        Ok(Self { account, secret: decode_hex_secret(digits).ok_or(MalformedToken)? })
+        Ok(Self { account, secret: hex::FromHex::from_hex(digits).map_err(|_| MalformedToken)? })
     }
 
     /// Parses the value of an `authorization` header. Returns `None` if it holds something other than a Remuda token.
@@ -75,10 +75,7 @@ impl AccessToken {
 
     /// Returns the full token, including its secret. Show it only to the token's owner.
     pub fn text(&self) -> String {
-        use fmt::Write as _;
-        let mut text = format!("{TOKEN_PREFIX}{}_", self.account);
-        self.secret.iter().for_each(|byte| write!(text, "{byte:02x}").expect("writing to a String cannot fail"));
-        text
+        format!("{TOKEN_PREFIX}{}_{}", self.account, hex::encode(self.secret))
     }
 
     /// Returns the value to send in the [`HEADER`] metadata header.
@@ -108,18 +105,6 @@ impl fmt::Debug for AccessToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "AccessToken({}, ..)", self.account)
     }
-}
-
-/// Decodes 64 hexadecimal digits into 32 bytes. Returns `None` for any other input.
-fn decode_hex_secret(digits: &str) -> Option<[u8; 32]> {
-    if digits.len() != 64 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    let mut bytes = [0; 32];
-    for (byte, pair) in bytes.iter_mut().zip(digits.as_bytes().chunks(2)) {
-        *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-    }
-    Some(bytes)
 }
 
 #[cfg(test)]

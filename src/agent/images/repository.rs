@@ -247,8 +247,7 @@ fn range_start(response: &Response) -> Option<u64> {
 }
 
 pub(super) fn format_digest(hash: Sha256) -> String {
-    let hex: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("sha256:{hex}")
+    format!("sha256:{}", hex::encode(hash.finalize()))
 }
 
 fn corrupt_blob_error(blob: &Blob) -> PullError {

@@ -213,7 +213,7 @@ impl CertReport {
         let date = |time: &SystemTime| humantime::format_rfc3339_seconds(*time).to_string();
         json!({
             "file": self.file, "subject": subject, "issuer": issuer, "names": names, "ca": is_ca,
-            "validFrom": date(&validity.from), "validUntil": date(&validity.until), "sha256": make::hex(fingerprint),
+            "validFrom": date(&validity.from), "validUntil": date(&validity.until), "sha256": hex::encode(fingerprint),
             "problem": self.problem,
         })
     }

@@ -369,7 +369,7 @@ impl Tabular for v1::GetReturnResponse {
             ("cleaning", handover.map(crate::output::handover::describe_wait).unwrap_or_default()),
             ("began", format_time(r.began_at)),
             ("took", format_duration(r.took)),
-            ("receipt", r.receipt_digest.iter().map(|byte| format!("{byte:02x}")).collect()),
+            ("receipt", hex::encode(&r.receipt_digest)),
         ]);
         let step = |s: &v1::ReturnStep| {
             let place = format!("{} in term {}", s.revision, s.term);

@@ -82,7 +82,7 @@ impl LeaseFileContent {
             worker: key.worker.to_string(),
             job: key.job.to_string(),
             epoch: key.epoch,
-            secret: key.secret.bytes().iter().map(|b| format!("{b:02x}")).collect(),
+            secret: hex::encode(key.secret.bytes()),
             granted_revision: key.granted_revision,
             execution_endpoint: key.execution_endpoint.clone(),
         }
@@ -170,7 +170,7 @@ fn store_in_default_file(directory: &Path, key: &LeaseKey, durability: Durabilit
 
 /// Returns the suffix that distinguishes a lease's file from those of other workers with the same name.
 fn unique_suffix(key: &LeaseKey) -> String {
-    key.secret.sha256().iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&key.secret.sha256()[..4])
 }
 
 /// A guard that keeps a lease in its worker's default file while this process holds it, so that the user's other
@@ -293,11 +293,8 @@ pub(super) fn read(path: &Path) -> Result<LeaseKey, Failure> {
     content.key(path)
 }
 
-fn parse_secret(hex: &str) -> Option<Secret> {
-    let digits: Vec<u8> =
-        hex.chars().map(|c| c.to_digit(16).and_then(|d| u8::try_from(d).ok())).collect::<Option<_>>()?;
-    let bytes: Vec<u8> = digits.chunks(2).map(|pair| pair.iter().fold(0, |byte, d| byte << 4 | d)).collect();
-    if digits.len() != 64 { None } else { Some(Secret::from_bytes(bytes.try_into().ok()?)) }
+fn parse_secret(digits: &str) -> Option<Secret> {
+    hex::FromHex::from_hex(digits).ok().map(Secret::from_bytes)
 }
 
 /// Moves the file of an ended lease to the archive that `remuda logs` reads, or deletes it if it cannot be archived.

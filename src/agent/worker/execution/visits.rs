@@ -124,7 +124,7 @@ impl Executions {
 
         let mut visits = self.visits.lock();
         let visit = visits.entry(key).or_insert_with(|| {
-            let name: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+            let name = hex::encode(&hash[..8]);
             let prefix = format!("{VISITOR_COMMAND_ID_PREFIX}{name}-");
             let is_used = true.into();
             let has_run = false.into();

@@ -258,7 +258,7 @@ impl History {
             let path = store.path(&format!("{}.idx", layer.pack));
             let pack_index = fs::read(&path).map_err(|error| store::failure(&path, &error))?;
             let packed = packed_object_ids(&pack_index, self.object_id_bytes);
-            missing.retain(|object| packed.binary_search(&&decode_hex(object)[..]).is_err());
+            missing.retain(|object| !hex::decode(object).is_ok_and(|id| packed.binary_search(&&id[..]).is_ok()));
         }
         let input: String = missing.into_iter().map(|object| format!("{object}\n")).collect();
         let list = || Ok(input.clone().into_bytes());
@@ -367,8 +367,4 @@ fn packed_object_ids(pack_index: &[u8], id_bytes: usize) -> Vec<&[u8]> {
         return Vec::new();
     };
     ids.chunks_exact(id_bytes).take(u32::from_be_bytes(*count) as usize).collect()
-}
-
-fn decode_hex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).filter_map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }
