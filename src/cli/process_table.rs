@@ -84,6 +84,7 @@ fn list_from_proc() -> Vec<Process> {
 }
 
 /// Parses `/proc/PID/stat`. The fields follow the program's name, which may itself contain spaces and parentheses.
+/// The `procfs` crate is not used, because the client-only build must also compile for macOS.
 fn parse_stat(id: u32, stat: &[u8]) -> Option<Process> {
     let stat = String::from_utf8_lossy(stat);
     let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();

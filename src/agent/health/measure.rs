@@ -3,16 +3,13 @@
 //! Runnable tasks are counted at the moment of measurement, because the load average still reflects the job that has
 //! just ended. Available memory is capped by the limits of the agent's cgroup, because inside a container the kernel
 //! reports the memory of the whole machine.
-//!
-//! # Invariants
-//!
-//! * No floating point is used. The kernel's decimal numbers are parsed as scaled integers.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::path::Path;
 
+use procfs::{Current as _, LoadAverage};
 use remuda_wire::v1::Measures;
 use rustix::fs::{Mode, OFlags, StatVfsMountFlags};
 use rustix::io::Errno;
@@ -71,12 +68,7 @@ pub fn measure(directory: &Path) -> io::Result<Measures> {
     let memory =
         meminfo_field_kib(&meminfo, "MemAvailable").ok_or_else(|| format_error("/proc/meminfo"))?.saturating_mul(1024);
 
-    let load = kernel::read_text("/proc/loadavg")?;
-    let load = load
-        .split(' ')
-        .next()
-        .and_then(|load| parse_fixed_point(load, 3))
-        .ok_or_else(|| format_error("/proc/loadavg"))?;
+    let load = LoadAverage::current().map_err(io::Error::other)?;
 
     Ok(Measures {
         memory_available_bytes: memory.min(available_cgroup_memory().unwrap_or(u64::MAX)),
@@ -85,7 +77,7 @@ pub fn measure(directory: &Path) -> io::Result<Measures> {
         cpu_pressure_centipercent: read_pressure("cpu"),
         memory_pressure_centipercent: read_pressure("memory"),
         io_pressure_centipercent: read_pressure("io"),
-        load1_permille: saturate_to_u32(load),
+        load1_permille: (load.one * 1000.0).round() as u32,
         swap_used_permille: parse_swap_usage(&meminfo),
         ..measure_disk(directory)?
     })
@@ -130,7 +122,8 @@ fn parse_runnable_and_cpus(stat: &str) -> Option<(u64, u64)> {
     Some((running, cpus.max(1)))
 }
 
-/// Returns the value of a field of `/proc/meminfo`, in KiB.
+/// Returns the value of a field of `/proc/meminfo`, in KiB. `procfs::Meminfo` fails without fields such as `Slab`,
+/// which the agent does not need and an emulated `/proc` may lack.
 fn meminfo_field_kib(meminfo: &str, name: &str) -> Option<u64> {
     let line = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok()
@@ -162,17 +155,10 @@ fn read_pressure(resource: &str) -> Option<u32> {
     parse_some_avg10(&text)
 }
 
+/// Parses only the first line, because the CPU's file has no second one before Linux 5.13.
 fn parse_some_avg10(text: &str) -> Option<u32> {
-    let some = text.lines().find_map(|line| line.strip_prefix("some "))?;
-    let value = some.split(' ').find_map(|field| field.strip_prefix("avg10="))?;
-    parse_fixed_point(value, 2).map(saturate_to_u32)
-}
-
-/// Parses a decimal number as an integer scaled by `10^digits`. For example, `12.34` with two digits is 1234.
-fn parse_fixed_point(text: &str, digits: usize) -> Option<u64> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let fraction: String = fraction.chars().chain(std::iter::repeat('0')).take(digits).collect();
-    format!("{whole}{fraction}").parse().ok()
+    let some = procfs::parse_pressure_record(text.lines().next()?).ok()?;
+    Some((some.avg10 * 100.0).round() as u32)
 }
 
 #[cfg(test)]
@@ -205,11 +191,8 @@ mod tests {
             |total, free| parse_swap_usage(&format!("SwapCached: 9 kB\nSwapTotal: {total} kB\nSwapFree: {free} kB\n"));
         assert_eq!((swap(0, 0), swap(1_000, 1_000), swap(1_000, 250)), (Some(0), Some(0), Some(750)));
         assert_eq!(parse_swap_usage("MemFree: 1 kB\n"), None);
-        assert_eq!(parse_some_avg10("some avg10=12.34 avg60=1.00\nfull avg10=0.00"), Some(1234));
-        assert_eq!(
-            (parse_fixed_point("0.5", 3), parse_fixed_point("7", 2), parse_fixed_point("x", 2)),
-            (Some(500), Some(700), None)
-        );
+        let pressure = |avg10| parse_some_avg10(&format!("some avg10={avg10} avg60=1.00 avg300=0.00 total=7\n"));
+        assert_eq!(["12.34", "0.29", "100.00", "x"].map(pressure), [Some(1234), Some(29), Some(10_000), None]);
         assert_eq!((permille(0, 0), permille(1, 3), permille(u64::MAX, u64::MAX)), (1000, 333, 1000));
     }
 }

@@ -305,7 +305,7 @@ fn is_process_gone_error(error: &io::Error) -> bool {
 }
 
 /// Parses /proc/pid/stat: `pid (name) state ppid pgrp session tty tpgid flags ...`, with the start time in field 22.
-/// The name may contain any bytes.
+/// The name may contain any bytes, which `procfs::process::Stat` would replace.
 fn parse_stat(stat: &[u8]) -> Option<Process> {
     let open = stat.iter().position(|byte| *byte == b'(')?;
     let close = stat.iter().rposition(|byte| *byte == b')')?;

@@ -8,17 +8,16 @@
 //! * The only unparsable lines that are skipped are the tables' headings.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::{fs, io};
 
+use procfs::FromReadSI as _;
+use procfs::net::{TcpNetEntries, TcpState, UdpNetEntries, UdpState};
 use remuda_daemon::io_errors::if_present;
 
 use crate::os::process::Process;
 use crate::os::{kernel, process};
 
-/// The socket tables in /proc/net, each with the state code of a socket that is waiting for peers.
-const SOCKET_TABLES: [(&str, &str); 6] =
-    [("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07"), ("udplite", "07"), ("udplite6", "07")];
 /// The flag that marks a Unix socket as listening.
 const LISTENING_FLAG: u32 = 0x1_0000;
 /// The type code of a Unix datagram socket, which receives without listening.
@@ -38,35 +37,33 @@ pub(crate) struct Listener {
 /// Lists all listening sockets and bound datagram sockets in this network namespace.
 pub(crate) fn list_listeners() -> io::Result<Vec<Listener>> {
     let mut found = Vec::new();
-    for (kind, waiting_state) in SOCKET_TABLES {
-        if let Some(table) = read_socket_table(kind)? {
-            found.extend(table.lines().skip(1).filter_map(|line| parse_inet_line(kind, waiting_state, line)));
+    let mut add = |kind: &str, address: SocketAddr, uid, inode| {
+        found.push(Listener { shown: format!("{} {address}", kind.trim_end_matches('6')), uid: Some(uid), inode });
+    };
+    let system = procfs::current_system_info();
+    for kind in ["tcp", "tcp6"] {
+        let table = TcpNetEntries::from_read(read_socket_table(kind)?.as_bytes(), system).map_err(io::Error::other)?;
+        for socket in table.0.iter().filter(|socket| socket.state == TcpState::Listen) {
+            add(kind, socket.local_address, socket.uid, socket.inode);
         }
     }
-    if let Some(table) = read_socket_table("unix")? {
-        found.extend(table.lines().skip(1).filter_map(parse_unix_line));
+    for kind in ["udp", "udp6", "udplite", "udplite6"] {
+        let table = UdpNetEntries::from_read(read_socket_table(kind)?.as_bytes(), system).map_err(io::Error::other)?;
+        for socket in table.0.iter().filter(|socket| socket.state == UdpState::Close) {
+            add(kind, socket.local_address, socket.uid, socket.inode);
+        }
     }
+    found.extend(read_socket_table("unix")?.lines().skip(1).filter_map(parse_unix_line));
     Ok(found)
 }
 
-/// Reads a socket table. Returns `None` if the kernel does not support this kind of socket.
-fn read_socket_table(kind: &str) -> io::Result<Option<String>> {
-    if_present(kernel::read_text(format!("/proc/self/net/{kind}")))
-}
-
-/// Parses a line of a TCP or UDP table: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode ...`.
-fn parse_inet_line(kind: &str, waiting_state: &str, line: &str) -> Option<Listener> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let [_, local, _, state, _, _, _, uid, _, inode, ..] = fields.as_slice() else { return None };
-    let shown = match parse_address(local) {
-        Some(address) => format!("{} {address}", kind.trim_end_matches('6')),
-        None => format!("{kind} {local}"),
-    };
-    (*state == waiting_state).then_some(Listener { shown, uid: uid.parse().ok(), inode: inode.parse().ok()? })
+/// Reads a socket table. It is empty if the kernel does not support this kind of socket.
+fn read_socket_table(kind: &str) -> io::Result<String> {
+    Ok(if_present(kernel::read_text(format!("/proc/self/net/{kind}")))?.unwrap_or_default())
 }
 
 /// Parses a line of the Unix socket table: `Num RefCount Protocol Flags Type St Inode Path`. Skips unnamed sockets,
-/// which cannot be reached.
+/// which cannot be reached. The `procfs` crate omits the flags, which tell whether a socket is listening.
 fn parse_unix_line(line: &str) -> Option<Listener> {
     let mut fields = line.split_whitespace();
     let flags = u32::from_str_radix(fields.nth(3)?, 16).ok()?;
@@ -79,20 +76,6 @@ fn parse_unix_line(line: &str) -> Option<Listener> {
         uid: None,
         inode,
     })
-}
-
-/// Parses an address from a socket table: hexadecimal 32-bit words in native byte order, then the port.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (host, port) = text.split_once(':')?;
-    let words = host.as_bytes().chunks(8).map(|word| u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok());
-    let words: Vec<u32> = words.collect::<Option<_>>()?;
-    let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_ne_bytes()).collect();
-    let host = match bytes.len() {
-        4 => IpAddr::from(Ipv4Addr::from(<[u8; 4]>::try_from(bytes).ok()?)),
-        16 => IpAddr::from(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?)),
-        _ => return None,
-    };
-    Some(SocketAddr::new(host, u16::from_str_radix(port, 16).ok()?))
 }
 
 /// Returns the processes that hold each of these sockets, among those that we may inspect.
