@@ -18,9 +18,7 @@ pub(super) const PARTIAL_BACKUP_SUFFIX: &str = ".partial";
 /// because it may be a compressed backup.
 const ARCHIVE_EXTENSION: &str = ".tar";
 /// The length of a header in a tar archive.
-const TAR_HEADER_BYTES: usize = 512;
-/// The position of the checksum in a tar header.
-const TAR_CHECKSUM: std::ops::Range<usize> = 148..156;
+const TAR_HEADER_BYTES: u64 = 512;
 
 /// A backup file found in a directory.
 #[derive(Debug, PartialEq, Eq)]
@@ -74,7 +72,7 @@ pub(super) fn list_backups(directory: &Path) -> Result<(Vec<BackupFile>, Vec<Pat
 fn looks_like_backup(path: &Path, name: &str) -> bool {
     let has_backup_name = name.ends_with(ARCHIVE_EXTENSION);
     let mut header = Vec::new();
-    match fs::File::open(path).and_then(|file| file.take(TAR_HEADER_BYTES as u64).read_to_end(&mut header)) {
+    match fs::File::open(path).and_then(|file| file.take(TAR_HEADER_BYTES).read_to_end(&mut header)) {
         // A replica may have deleted an old backup since the directory was listed.
         Err(error) => has_backup_name && error.kind() != io::ErrorKind::NotFound,
         Ok(0) => name.contains(ARCHIVE_EXTENSION),
@@ -82,11 +80,9 @@ fn looks_like_backup(path: &Path, name: &str) -> bool {
     }
 }
 
-/// Returns `true` if `header` has a correct tar checksum, in which the checksum's own bytes count as spaces.
+/// Returns `true` if `header` is the intact first header of a tar archive.
 fn is_tar_header(header: &[u8]) -> bool {
-    let stored = String::from_utf8_lossy(header.get(TAR_CHECKSUM).unwrap_or_default());
-    let bytes = header.iter().enumerate().map(|(at, byte)| if TAR_CHECKSUM.contains(&at) { b' ' } else { *byte });
-    u32::from_str_radix(stored.trim_matches([' ', '\0']), 8) == Ok(bytes.map(u32::from).sum::<u32>())
+    tar::Archive::new(header).entries().is_ok_and(|entries| matches!(entries.raw(true).next(), Some(Ok(_))))
 }
 
 /// Returns a backup of `cluster` in `directory` that is later than `revision`, if there is one.

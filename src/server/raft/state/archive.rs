@@ -186,6 +186,9 @@ fn check_file_names(manifest: &Manifest) -> io::Result<()> {
 }
 
 /// Builds the tar header for a file. It depends only on the name and the length.
+///
+/// Every release compares headers byte for byte. The `tar` crate writes the checksum with seven digits instead of six,
+/// so its headers would be rejected.
 fn tar_header(name: &str, length: u64) -> io::Result<[u8; BLOCK_BYTES]> {
     // The size field holds eleven octal digits.
     if name.len() > 99 || length >= 1 << 33 {
