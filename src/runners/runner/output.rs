@@ -48,18 +48,9 @@ impl RunnerOutput {
     }
 }
 
-/// Decodes `bytes` and removes the terminal control sequences that start with `ESC [`.
+/// Decodes `bytes` and removes terminal escape sequences, and control characters other than whitespace.
 fn strip_colors(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    let mut parts = text.split("\u{1b}[");
-    let mut plain = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let after_parameters = part.trim_start_matches(|character| matches!(character, ' '..='?'));
-        plain.push_str(
-            after_parameters.strip_prefix(|character| matches!(character, '@'..='~')).unwrap_or(after_parameters),
-        );
-    }
-    plain
+    anstream::adapter::strip_str(&String::from_utf8_lossy(bytes)).to_string()
 }
 
 #[cfg(test)]
@@ -70,8 +61,8 @@ mod tests {
     fn joins_chunks_into_plain_lines_and_redacts_quotes() {
         let mut output = RunnerOutput { secret: "hunter2".to_owned(), ..RunnerOutput::default() };
         assert!(output.append(b"\x1b[32;1mJob suc").is_empty());
-        assert_eq!(output.append(b"ceeded\x1b[0;m\ntoken hunter2\x07"), ["Job succeeded"]);
-        assert_eq!(output.quote(), r"Job succeeded token ..\u{7}");
+        assert_eq!(output.append(b"ceeded\x1b[0;m\ntoken hunter2\x07\xc2\x9b"), ["Job succeeded"]);
+        assert_eq!(output.quote(), r"Job succeeded token ..\u{9b}");
         output.append("é".repeat(KEPT_BYTES).as_bytes());
         assert_eq!(output.quote().len(), QUOTED_BYTES);
     }
