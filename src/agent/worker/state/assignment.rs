@@ -149,7 +149,6 @@ impl RunPhase {
 
 /// Converts a protobuf duration to milliseconds, rounding up. A negative duration becomes zero.
 fn millis_from_proto(duration: &prost_types::Duration) -> Millis {
-    let seconds = u64::try_from(duration.seconds).unwrap_or(0);
-    let rest = u64::try_from(duration.nanos).unwrap_or(0).div_ceil(1_000_000);
-    seconds.saturating_mul(1_000).saturating_add(rest)
+    let nanos = std::time::Duration::try_from(*duration).unwrap_or_default().as_nanos();
+    nanos.div_ceil(1_000_000).try_into().unwrap_or(Millis::MAX)
 }
