@@ -204,6 +204,9 @@ fn probe_label(probe: &v1::Probe) -> &'static str {
 
 /// Serves `/metrics`, `/livez` and `/readyz` in the background, and returns the bound address. `ready` returns the
 /// failed check if the agent is not ready.
+///
+/// `axum::serve` is not used, because it never times out a request's headers, and would need a listener that does TLS
+/// handshakes concurrently.
 pub async fn serve(
     address: SocketAddr,
     acceptor: Acceptor,

@@ -1,5 +1,7 @@
 //! Exponential backoff with jitter. Each delay is a random fraction of a growing bound, so that callers that failed at
 //! the same time do not retry at the same time.
+//!
+//! The `backon` crate is not used, because its jitter can only lengthen a delay, up to twice the maximum.
 
 use std::time::Duration;
 

@@ -229,6 +229,8 @@ fn variable(name: &str) -> Option<String> {
     remuda_wire::variables::read_text(name).filter(|value| !is_empty_list(value))
 }
 
+/// Returns the directory of saved logins. The `etcetera` crate is not used for XDG directories, because it needs a home
+/// directory even if the variable is set, and keeps the quotes and carriage returns that env files leave in values.
 fn logins_directory() -> Result<PathBuf, Error> {
     let configured =
         remuda_wire::variables::read("XDG_CONFIG_HOME").map(PathBuf::from).filter(|path| path.is_absolute());

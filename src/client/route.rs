@@ -118,6 +118,8 @@ pub(crate) fn uses_proxy(url: &str) -> bool {
 
 /// Converts an endpoint as a user writes it to a URL. If `secure` is `true`, `http` becomes `https`, so that neither an
 /// address reported by a replica nor an old setting can make a TLS client use plain text.
+///
+/// The result is text instead of an `http::Uri`, which cannot hold the path of a Unix socket.
 pub(crate) fn normalize_url(endpoint: &str, secure: bool) -> String {
     let endpoint = endpoint.trim();
     if endpoint.starts_with(UNIX_SOCKET_PREFIX) {

@@ -1,7 +1,8 @@
 //! Opens tunnels through an HTTP proxy with the `CONNECT` method. The proxy resolves the server's name.
 //!
 //! hyper-util's `Tunnel` is not used, because it hides the status of a refusal. It also discards any bytes that arrive
-//! together with the response, and a plaintext HTTP/2 server sends its settings at once.
+//! together with the response, and a plaintext HTTP/2 server sends its settings at once. Its `Matcher` does not parse
+//! the URL either, because it rejects or misreads passwords with an unescaped `@`, `/` or `#`.
 //!
 //! # Invariants
 //! * No error message or `Debug` output contains the proxy's credentials.

@@ -4,7 +4,8 @@
 //! `/healthz/`. As with the kubelet, the last response decides the result.
 //!
 //! Many health endpoints are short scripts, so a response needs only a valid status line. The headers may be malformed
-//! or incomplete, and are read only for redirects.
+//! or incomplete, and are read only for redirects. That rules out reqwest, which waits for the end of the headers. It
+//! would also escape the path, which such a script may compare as text.
 //!
 //! # Invariants
 //!

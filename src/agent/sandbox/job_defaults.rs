@@ -204,7 +204,7 @@ pub(super) fn worker_short_name(worker: &str) -> &str {
 }
 
 /// Resolves a group name to its ID. Numeric IDs are accepted too, because groups from a directory service are not in
-/// /etc/group.
+/// /etc/group. `nix` could ask such a service, but is too large a dependency for one lookup.
 fn group_id(name: &str, table: &str) -> io::Result<u32> {
     let mut lines = table.lines().map(|line| line.split(':'));
     let found = lines.find_map(|mut fields| (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()));

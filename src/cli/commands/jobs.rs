@@ -298,6 +298,7 @@ pub(crate) fn format_command(argv: &[String]) -> String {
     argv.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
 }
 
+/// Quotes a word if it needs it. `shlex` would also quote common words such as `--jobs=4`, which is harder to read.
 fn shell_quote(word: &str) -> String {
     let is_plain = !word.is_empty()
         && word.chars().all(|character| character.is_alphanumeric() || "-_./:=@%+,".contains(character));

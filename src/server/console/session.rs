@@ -148,6 +148,7 @@ fn token_from_cookie(headers: &HeaderMap, cluster: &str, key: &str) -> Option<He
     let find = |prefix: &str| {
         let wanted = format!("{prefix}-{scope}");
         // Decode each cookie separately, since other sites on this host may set cookies that are not UTF-8.
+        // The `cookie` crate parses only text.
         let cookies = headers.get_all(header::COOKIE).iter().flat_map(|all| all.as_bytes().split(|byte| *byte == b';'));
         let mut pairs = cookies.filter_map(|pair| std::str::from_utf8(pair).ok()?.trim().split_once('='));
         pairs.find_map(|(name, text)| parse_user_token(text).filter(|_| name == wanted))

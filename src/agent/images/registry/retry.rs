@@ -39,7 +39,8 @@ impl RetryPolicy {
     }
 }
 
-/// Counts the retries of one request.
+/// Counts the retries of one request. The `backon` crate limits only the sum of its own delays, whereas the window also
+/// covers the attempts and the delays that the server asks for.
 pub(in crate::images) struct Backoff {
     pub(in crate::images) policy: RetryPolicy,
     started_at: Instant,
