@@ -30,6 +30,7 @@ use crate::lease::{Lease, LeaseKey, Secret, duration_to_proto};
 use crate::name::{JobId, WorkerId};
 use crate::requests::{self, RequestTicket};
 use crate::retry::{CallOptions, LIMITS_LOG_TARGET};
+use crate::returning::JobReport;
 
 /// Timeouts and retry limits for acquires.
 mod limits {
@@ -299,7 +300,7 @@ impl Client {
         let others: Vec<_> = leases.iter().filter(|lease| lease.status().ended.is_none()).collect();
         others.iter().for_each(|lease| self.stop_renewing(lease));
         for lease in others {
-            let _ = self.return_unused(lease.key()).await;
+            let _ = self.begin_return(lease.key(), JobReport::NotStarted).await;
         }
 
         // The claim arrived too late and the cluster took the worker back. A waiting acquire continues to wait.

@@ -94,7 +94,7 @@ pub use pages::Pages;
 pub use remuda_wire as wire;
 pub use remuda_wire::token::AccessToken;
 pub use retry::{Attempt, CallOptions, CallResponse, HasHeader};
-pub use returning::{ReturnOptions, ReturnedWorker, WorkerReturnError, is_own_deferred_return};
+pub use returning::{JobReport, ReturnOptions, ReturnedWorker, WorkerReturnError, is_own_deferred_return};
 pub use rpc::{Call, Paged, Write};
 pub use signal::worker_signal_number;
 pub use token::with_access_token;

@@ -32,7 +32,7 @@ use crate::confidentiality::is_loopback;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::{Lease, LeaseKey};
 use crate::name::WorkerId;
-use crate::returning::WorkerReturnError;
+use crate::returning::{JobReport, WorkerReturnError};
 use crate::route::UNIX_SOCKET_PREFIX;
 
 /// Timeouts and limits for replacing a worker whose agent is unreachable.
@@ -167,12 +167,12 @@ impl Client {
 
         // Two jobs that kept their workers could wait for each other, but only a live lease passes on a unique job id.
         if !held.unique_job_id {
-            self.return_unused(key).await.ok()?;
+            self.begin_return(key, JobReport::NotStarted).await.ok()?;
         }
         let granted = self.acquire_preferring_reachable(&request, 1, |_| ()).await.ok()?.pop();
         if held.unique_job_id {
             // If this fails, the lease expires.
-            let _ = tokio::time::timeout(limits::RETURN_TIMEOUT, self.return_unused(key)).await;
+            let _ = tokio::time::timeout(limits::RETURN_TIMEOUT, self.begin_return(key, JobReport::NotStarted)).await;
         }
         granted
     }
@@ -515,13 +515,13 @@ impl UnusedLease {
     }
 
     async fn return_worker(&mut self) {
-        self.settle(self.client.return_unused(self.lease.key())).await;
+        self.settle(self.client.begin_return(self.lease.key(), JobReport::NotStarted)).await;
         self.settled = true;
     }
 
     /// Returns the worker, and tells its pool that the agent did not respond.
     async fn return_unreachable(&mut self) {
-        self.settle(self.client.return_unreachable(self.lease.key())).await;
+        self.settle(self.client.begin_return(self.lease.key(), JobReport::AgentUnreachable)).await;
         self.settled = true;
     }
 
@@ -543,7 +543,7 @@ impl Drop for UnusedLease {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let client = self.client.clone();
             let key = self.lease.key().clone();
-            runtime.spawn(async move { client.return_unused(&key).await });
+            runtime.spawn(async move { client.begin_return(&key, JobReport::NotStarted).await });
         }
     }
 }

@@ -82,6 +82,28 @@ pub enum WorkerReturnError {
     Refused(Error),
 }
 
+/// How a job ended, as reported by [`Client::begin_return`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum JobReport {
+    /// The job ran, and ended with this outcome and exit status. Use 128 + n for a job that was killed by signal n.
+    ///
+    /// The pool's `faults.exit_codes` setting can map the status to an outcome. A status above 255, as on Windows, is
+    /// recorded as a failure, without its number.
+    Ran(JobOutcome, Option<u32>),
+    /// Nothing was started. The lease counts as neither a success nor a failure of the worker, and the job is listed as
+    /// stopped.
+    NotStarted,
+    /// Nothing was started, because the agent did not respond. The pool counts a job that failed to start.
+    AgentUnreachable,
+}
+
+impl From<JobOutcome> for JobReport {
+    fn from(outcome: JobOutcome) -> Self {
+        Self::Ran(outcome, None)
+    }
+}
+
 /// The error reasons which mean that a lease no longer holds its worker.
 const STALE_LEASE_REASONS: [&str; 4] =
     [reasons::STALE_LEASE.name, reasons::LEASE_ENDED.name, reasons::WRONG_SECRET.name, reasons::WRONG_STATE.name];
@@ -106,7 +128,7 @@ impl Client {
     }
 
     /// Ends a lease and starts returning its worker, without waiting for the cleaning. The key may come from another
-    /// process.
+    /// process. `report` is a [`JobOutcome`], or a [`JobReport`] that says more.
     ///
     /// This confirms that the holder has stopped using the worker. The key alone authorizes the call, so it also works
     /// after the client's account was removed.
@@ -115,61 +137,12 @@ impl Client {
     ///
     /// # Errors
     /// See [`WorkerReturnError`]. This method does not report cleaning failures.
-    pub async fn begin_return(&self, key: &LeaseKey, outcome: JobOutcome) -> Result<String, WorkerReturnError> {
-        self.begin_return_with_exit_code(key, outcome, None).await
-    }
-
-    /// Gives a worker back like [`Client::begin_return`], and also reports the job's exit code. Use 128 + n for a job
-    /// that was killed by signal n. The pool's `faults.exit_codes` setting can map the code to an outcome.
-    ///
-    /// # Errors
-    /// See [`WorkerReturnError`]. This method does not report cleaning failures.
-    pub async fn begin_return_with_exit_code(
+    pub async fn begin_return(
         &self,
         key: &LeaseKey,
-        outcome: JobOutcome,
-        exit_code: Option<u8>,
+        report: impl Into<JobReport>,
     ) -> Result<String, WorkerReturnError> {
-        self.begin_return_with_exit_status(key, outcome, exit_code.map(u32::from)).await
-    }
-
-    /// Gives a worker back like [`Client::begin_return_with_exit_code`], but also accepts a status above 255, as on
-    /// Windows. The cluster records such a status as a failure, without its number.
-    ///
-    /// # Errors
-    /// See [`WorkerReturnError`].
-    pub async fn begin_return_with_exit_status(
-        &self,
-        key: &LeaseKey,
-        outcome: JobOutcome,
-        status: Option<u32>,
-    ) -> Result<String, WorkerReturnError> {
-        self.send_return(key, v1::ReturnWorkerRequest { exit_code: status, ..return_request(key, outcome) }).await
-    }
-
-    /// Gives back a worker on which nothing was started. Like [`Client::begin_return`], this ends the lease without
-    /// waiting for the cleaning.
-    ///
-    /// The lease counts as neither a success nor a failure of the worker, and the job is listed as stopped.
-    ///
-    /// # Errors
-    /// See [`WorkerReturnError`]. This method does not report cleaning failures.
-    pub async fn return_unused(&self, key: &LeaseKey) -> Result<String, WorkerReturnError> {
-        let request = return_request(key, JobOutcome::Success);
-        self.send_return(key, v1::ReturnWorkerRequest { not_started: true, ..request }).await
-    }
-
-    /// Starts returning a worker on which nothing was started because its agent did not respond. This is like
-    /// [`Client::return_unused`], but the pool also counts a job that failed to start, which shows in its status.
-    ///
-    /// # Errors
-    /// See [`WorkerReturnError`]. This method does not report cleaning failures.
-    pub async fn return_unreachable(&self, key: &LeaseKey) -> Result<String, WorkerReturnError> {
-        let request = return_request(key, JobOutcome::Failure);
-        self.send_return(key, v1::ReturnWorkerRequest { not_started: true, agent_unreachable: true, ..request }).await
-    }
-
-    async fn send_return(&self, key: &LeaseKey, request: v1::ReturnWorkerRequest) -> Result<String, WorkerReturnError> {
+        let request = return_request(key, report.into());
         match self.write_return(request).await {
             Ok(answered) => {
                 self.inner.leases.remove(&key.worker, key.epoch, "RETURNED", "the worker was returned");
@@ -266,13 +239,21 @@ impl Client {
     }
 }
 
-fn return_request(key: &LeaseKey, outcome: JobOutcome) -> v1::ReturnWorkerRequest {
+fn return_request(key: &LeaseKey, report: JobReport) -> v1::ReturnWorkerRequest {
+    let (outcome, exit_code) = match report {
+        JobReport::Ran(outcome, status) => (outcome, status),
+        JobReport::NotStarted => (JobOutcome::Success, None),
+        JobReport::AgentUnreachable => (JobOutcome::Failure, None),
+    };
     v1::ReturnWorkerRequest {
         worker: key.worker.to_string(),
         job_id: key.job.to_string(),
         epoch: key.epoch,
         secret: key.secret.bytes().to_vec(),
         outcome: outcome.into(),
+        exit_code,
+        not_started: !matches!(report, JobReport::Ran(..)),
+        agent_unreachable: report == JobReport::AgentUnreachable,
         after_exit: enclosing_lease()
             .is_some_and(|(worker, epoch)| worker == key.worker.as_str() && epoch == key.epoch),
         ..Default::default()

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use remuda_client::{Client, LeaseKey};
+use remuda_client::{Client, JobReport, LeaseKey};
 use remuda_wire::agent::v1::{EnterRequest, EnterResponse, LeaseProof};
 use remuda_wire::enter;
 use remuda_wire::v1::{EnterJobRequest, JobOutcome};
@@ -93,7 +93,7 @@ async fn run_inside_lease(context: &Context, args: EnterArgs) -> Result<u8, Fail
 async fn confirm_return(client: &Client, epoch: u64, status: u8) {
     let mut stored = lease_file::list_stored_leases(None).unwrap_or_default().into_iter().map(|lease| lease.key);
     if let Some(key) = stored.find(|key| key.epoch == epoch && inherited_lease_file(key).is_some()) {
-        let returning = client.begin_return_with_exit_status(&key, JobOutcome::Unspecified, Some(status.into()));
+        let returning = client.begin_return(&key, JobReport::Ran(JobOutcome::Unspecified, Some(status.into())));
         let _ = tokio::time::timeout(REPORT_TIMEOUT, returning).await;
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use remuda_client::execution::RootOptions;
-use remuda_client::{Acquire, Client, Error, LeaseKey, Outcome, WorkerId};
+use remuda_client::{Acquire, Client, Error, JobReport, LeaseKey, Outcome, WorkerId};
 use remuda_daemon::files;
 use remuda_wire::v1::{self, AcquireWorkerResponse, GetLeaseResponse, RenewLeasesResponse};
 use remuda_wire::{reasons, state_reasons};
@@ -81,7 +81,7 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
     let path = match store_lease(&client, file, &key).await {
         Ok(path) => path,
         Err(failure) => {
-            client.return_unused(&key).await?;
+            client.begin_return(&key, JobReport::NotStarted).await?;
             return Err(failure);
         }
     };
@@ -217,7 +217,7 @@ async fn acquire_all(context: &Context, client: &Client, request: &Acquire, args
     if let Err(failure) = write_lease_files(&held) {
         for (key, _) in &held {
             // If a return fails, the worker is freed when its lease expires.
-            let _ = client.return_unused(key).await;
+            let _ = client.begin_return(key, JobReport::NotStarted).await;
         }
         return Err(failure);
     }

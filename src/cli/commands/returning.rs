@@ -5,7 +5,7 @@
 
 mod wait;
 
-use remuda_client::{Client, LeaseKey, ReturnOptions, WorkerReturnError};
+use remuda_client::{Client, JobReport, LeaseKey, ReturnOptions, WorkerReturnError};
 use remuda_daemon::files;
 use remuda_wire::reasons;
 use remuda_wire::v1::JobOutcome;
@@ -98,7 +98,7 @@ async fn return_found_lease(client: &Client, found: FoundLease, args: &ReturnArg
         return Ok(BegunReturn { worker: key.worker, name, holder: Holder::LocalCommand });
     }
 
-    let begun = client.begin_return_with_exit_status(&key, job_outcome(args.outcome), args.exit_code).await;
+    let begun = client.begin_return(&key, JobReport::Ran(job_outcome(args.outcome), args.exit_code)).await;
     if begun.is_ok() {
         report_own_return(&key.worker, key.epoch);
         shell_leases::release(key.worker.as_str(), key.epoch);

@@ -8,7 +8,7 @@ use std::mem::DropGuard;
 
 use futures_util::future::try_join_all;
 use remuda_client::execution::RootOptions;
-use remuda_client::{Acquire, Client, Lease};
+use remuda_client::{Acquire, Client, JobReport, Lease};
 use remuda_wire::v1;
 
 use crate::commands::remote::forward::wait_until_lost;
@@ -63,7 +63,7 @@ pub(crate) async fn prepare_roots_or_return(
     let mut held = DropGuard::new(held, |held| {
         for (lease, _) in held {
             let client = client.clone();
-            spawn_final_request(async move { client.return_unused(lease.key()).await });
+            spawn_final_request(async move { client.begin_return(lease.key(), JobReport::NotStarted).await });
         }
     });
 
@@ -72,7 +72,7 @@ pub(crate) async fn prepare_roots_or_return(
     let held = DropGuard::dismiss(held);
     for (lease, _) in held.iter().filter(|_| prepared.is_err()) {
         // If this fails, the worker is freed when its lease expires.
-        drop(client.return_unused(lease.key()).await);
+        drop(client.begin_return(lease.key(), JobReport::NotStarted).await);
     }
     prepared.map(|_| held)
 }

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use remuda_client::execution::RootOptions;
-use remuda_client::{Acquire, Client, Error, Lease, Outcome, WorkerReturnError};
+use remuda_client::{Acquire, Client, Error, JobReport, Lease, Outcome, WorkerReturnError};
 use remuda_wire::reasons;
 use tonic::Code;
 
@@ -237,7 +237,7 @@ async fn move_to_host_that_keeps_results(
         let Some((key, _)) = Box::pin(client.move_after_failed_pull(request, lease.key(), &error, &mut failed)).await
         else {
             // If this fails, the worker is freed when its lease expires.
-            drop(client.return_unused(lease.key()).await);
+            drop(client.begin_return(lease.key(), JobReport::NotStarted).await);
             return Err(error.into());
         };
         lease = client.hold(key);

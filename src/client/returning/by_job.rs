@@ -40,12 +40,12 @@ impl ReturnOptions {
         Self { outcome, ..self }
     }
 
-    /// Reports the job's exit code, as [`Client::begin_return_with_exit_code`] does.
+    /// Reports the job's exit code, as in [`JobReport::Ran`](crate::JobReport::Ran).
     pub fn exit_code(self, exit_code: impl Into<Option<u8>>) -> Self {
         self.exit_status(exit_code.into().map(u32::from))
     }
 
-    /// Reports an exit status that may exceed 255, as [`Client::begin_return_with_exit_status`] does.
+    /// Reports an exit status that may exceed 255, as on Windows.
     pub fn exit_status(self, status: impl Into<Option<u32>>) -> Self {
         Self { exit_code: status.into(), ..self }
     }

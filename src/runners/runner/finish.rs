@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use remuda_client::{CallOptions, Lease, WorkerReturnError};
+use remuda_client::{CallOptions, JobReport, Lease, WorkerReturnError};
 use remuda_daemon::display::short_name;
 use remuda_daemon::escape::line;
 use remuda_wire::v1::{JobOutcome, StopJobRequest};
@@ -101,12 +101,12 @@ impl<S: CiSystem, F: Frontend> AutoscalingEngine<S, F> {
         }
         tokio::join!(self.publish_result(lease, known), sleep(keep));
 
-        let return_worker = async || match is_unused {
-            true if runner.is_agent_unreachable.get() => self.client.return_unreachable(lease.key()).await,
-            true => self.client.return_unused(lease.key()).await,
-            false => self.client.begin_return_with_exit_code(lease.key(), JobOutcome::Success, status).await,
+        let report = || match is_unused {
+            true if runner.is_agent_unreachable.get() => JobReport::AgentUnreachable,
+            true => JobReport::NotStarted,
+            false => JobReport::Ran(JobOutcome::Success, status.map(u32::from)),
         };
-        while let Err(WorkerReturnError::Unfinished { .. }) = return_worker().await {
+        while let Err(WorkerReturnError::Unfinished { .. }) = self.client.begin_return(lease.key(), report()).await {
             sleep(RETRY_DELAY).await;
         }
 

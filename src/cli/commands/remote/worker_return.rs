@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use remuda_client::{Client, Lease, WorkerReturnError};
+use remuda_client::{Client, JobReport, Lease, WorkerReturnError};
 use remuda_wire::v1::JobOutcome;
 
 use super::lease_terms::{LeaseTerms, fetch_job};
@@ -46,10 +46,11 @@ pub(crate) async fn return_worker(
     let worker = lease.worker();
     let result = result.into();
     let mut begun = pin!(async {
-        let begun = match result {
-            Some((outcome, exit_code)) => client.begin_return_with_exit_code(lease.key(), outcome, exit_code).await,
-            None => client.return_unused(lease.key()).await,
+        let report = match result {
+            Some((outcome, exit_code)) => JobReport::Ran(outcome, exit_code.map(u32::from)),
+            None => JobReport::NotStarted,
         };
+        let begun = client.begin_return(lease.key(), report).await;
         begun.map_err(Failure::from).inspect_err(|failure| {
             // Without this note, the error would read as if the job had never reached the cluster.
             if let Some((_, Some(status))) = result

@@ -4,7 +4,7 @@
 //! It never registers a runner, because that runner could take a real job.
 
 use remuda_client::execution::Output;
-use remuda_client::{Acquire, Client, Lease};
+use remuda_client::{Acquire, Client, JobReport, Lease};
 use remuda_runners::{EngineSettings, Provider, RunnerProgram};
 use remuda_wire::convert::root::root_source;
 use remuda_wire::v1::PoolSpec;
@@ -105,7 +105,7 @@ pub(super) async fn check_runner_setup(
             .await?;
     // Return the worker even if the inspection fails.
     let on_worker = inspect_worker(client, &lease, settings, &program).await;
-    client.return_unused(lease.key()).await?;
+    client.begin_return(lease.key(), JobReport::NotStarted).await?;
     findings.extend(on_worker?);
     findings.extend(program.limitation.iter().map(|limit| CheckResult::new(limit.name, Err(limit.detail.clone()))));
 
