@@ -6,6 +6,7 @@
 //!
 //! The agent only collects results. The registry compares them with the pool's thresholds.
 
+mod attempt;
 mod check;
 pub(crate) mod http;
 mod measure;

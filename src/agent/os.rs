@@ -8,7 +8,6 @@ pub(crate) mod file_lock;
 pub(crate) mod inherited;
 pub(crate) mod inotify;
 pub(crate) mod kernel;
-pub(crate) mod listing;
 pub(crate) mod memory_limit;
 pub(crate) mod mounts;
 pub(crate) mod open;

@@ -19,7 +19,7 @@ use remuda_wire::v1::HttpProbe;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use super::probe::{ProbeFailure, connect, url_authority};
+use super::attempt::{ProbeFailure, connect, host_or_localhost, url_authority};
 
 mod limits {
     use std::time::Duration;
@@ -156,7 +156,7 @@ impl Url {
         if is_absolute {
             let uri: Uri = with_scheme.as_deref().unwrap_or(location).parse().ok()?;
             let host = uri.host()?.trim_matches(['[', ']']);
-            let own = super::probe::host_or_localhost(&self.host);
+            let own = host_or_localhost(&self.host);
             let same = uri.scheme_str() == Some("http") && host.eq_ignore_ascii_case(own);
             let path = uri.path_and_query().map_or("/", |path| path.as_str()).to_owned();
             return same.then(|| Self { host: self.host.clone(), port: uri.port_u16().unwrap_or(80).into(), path });

@@ -17,12 +17,12 @@ use std::time::{Duration, Instant};
 use remuda_wire::v1::probe::Action;
 use remuda_wire::v1::probe_result::Outcome;
 use remuda_wire::v1::{ExecProbe, GrpcProbe, Probe, ProbeResult, TcpProbe};
-use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::attempt::{ProbeFailure, connect, url_authority};
 use super::http::probe_http;
 use super::placeholders::expand_probe;
 use crate::processes::command::CommandResult;
@@ -41,33 +41,6 @@ mod limits {
     pub(super) const MAX_ATTEMPTS: u32 = 60;
     /// The maximum length of a plugin's message or of a command in a probe's detail text, in bytes.
     pub(super) const MAX_MESSAGE_BYTES: usize = 240;
-}
-
-/// The way in which a probe attempt failed, with a message.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ProbeFailure {
-    /// The probe found a problem.
-    Failed(String),
-    /// The probe timed out.
-    Hung(String),
-    /// The probe's node-problem-detector plugin could not determine whether the worker is healthy.
-    Unknown(String),
-}
-
-impl ProbeFailure {
-    fn outcome(&self) -> Outcome {
-        match self {
-            ProbeFailure::Failed(_) => Outcome::Failed,
-            ProbeFailure::Hung(_) => Outcome::TimedOut,
-            ProbeFailure::Unknown(_) => Outcome::Unknown,
-        }
-    }
-
-    pub(super) fn into_message(self) -> String {
-        match self {
-            ProbeFailure::Failed(message) | ProbeFailure::Hung(message) | ProbeFailure::Unknown(message) => message,
-        }
-    }
 }
 
 /// Runs one health probe, including its retries. The delay between attempts is the probe's period, which is capped at
@@ -192,24 +165,6 @@ fn probe_kind_name(probe: &Probe) -> &'static str {
         Some(Action::Grpc(_)) => "grpc",
         None => "unknown",
     }
-}
-
-pub(super) async fn connect(host: &str, port: u32) -> Result<TcpStream, ProbeFailure> {
-    let port = u16::try_from(port).map_err(|_| ProbeFailure::Failed(format!("{port} is not a port number")))?;
-    let host = host_or_localhost(host);
-    TcpStream::connect((host, port))
-        .await
-        .map_err(|error| ProbeFailure::Failed(format!("connect {host}:{port}: {error}")))
-}
-
-pub(super) fn host_or_localhost(host: &str) -> &str {
-    if host.is_empty() { "127.0.0.1" } else { host }
-}
-
-/// Formats `host:port` for use in a URL, with brackets around an IPv6 address.
-pub(super) fn url_authority(host: &str, port: u32) -> String {
-    let host = host_or_localhost(host);
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 async fn probe_tcp(tcp: &TcpProbe) -> Result<String, ProbeFailure> {

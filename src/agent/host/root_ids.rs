@@ -14,9 +14,9 @@
 //!
 //! * A claim is valid as long as the record that it points to contains the same ID.
 
+use std::io;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::path::Path;
 
 use super::id_ranges::{HostUidSpace, are_disjoint};
 use super::{Host, WorkerPaths, user_ids};
@@ -26,7 +26,6 @@ use crate::sandbox::root::MAPPED_UID_COUNT;
 /// The regions of the user ID space from which fresh root file systems get their ranges, in order of preference. Almost
 /// nothing uses IDs from 2^31 upwards, and they are not visible inside a root.
 const FRESH_ROOT_UID_REGIONS: [Range<u64>; 2] = [0x8000_0000..0xfff0_0000, 0x7000_0000..0x7ff0_0000];
-const UID_CLAIM_FILE_PREFIX: &str = "root-";
 
 impl Host {
     /// Returns the start of the user ID range that is recorded in `file`. If there is none yet, reserves an unused
@@ -64,22 +63,9 @@ fn claim_id_range(claims: &Path, file: &Path, id_space: &HostUidSpace) -> io::Re
     let no_free_range =
         || io::Error::other("no user ids are free for a fresh root: the agent must run as root on the host itself");
     let first = free.and_then(|range| u32::try_from(range.start).ok()).ok_or_else(no_free_range)?;
-    record::write(&claims.join(format!("{UID_CLAIM_FILE_PREFIX}{first}")), &file)?;
+    record::write(&claims.join(format!("{}{first}", user_ids::ROOT_CLAIM_PREFIX)), &file)?;
     record::write(file, &first)?;
     Ok(first)
-}
-
-/// Returns the user ID range that a claim file reserves for a worker's fresh root file systems. Returns `None` if the
-/// file is another kind of claim, or is stale, in which case it is deleted.
-pub(super) fn claimed_id_range(claim: &Path) -> Option<Range<u64>> {
-    let first: u32 = claim.file_name()?.to_str()?.strip_prefix(UID_CLAIM_FILE_PREFIX)?.parse().ok()?;
-    let recorded = record::read::<PathBuf>(claim).and_then(|file| file.map_or(Ok(None), |file| record::read(&file)));
-    // Treat a claim that cannot be read as valid.
-    if recorded.is_ok_and(|recorded| recorded != Some(first)) {
-        let _ = fs::remove_file(claim);
-        return None;
-    }
-    Some(first.into()..u64::from(first) + u64::from(MAPPED_UID_COUNT))
 }
 
 #[cfg(test)]
@@ -94,7 +80,7 @@ mod tests {
         };
         let all = HostUidSpace::with_assigned(&[]);
         assert_eq!([of("a", &all), of("b", &all)], [1 << 31, (1 << 31) + MAPPED_UID_COUNT]);
-        fs::remove_file(directory.path().join("a")).unwrap();
+        std::fs::remove_file(directory.path().join("a")).unwrap();
         assert_eq!(of("c", &all), 1 << 31);
         // Podman's manual suggests this range for `--userns=auto`.
         let podman = HostUidSpace::with_assigned(std::slice::from_ref(&(2_147_483_647..4_294_967_295)));

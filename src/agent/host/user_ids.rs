@@ -39,9 +39,12 @@ use super::id_ranges::{HostUidSpace, IdRange};
 use crate::host::capability::Switches;
 use crate::os::file_lock::LockKind;
 use crate::os::{file_lock, record};
+use crate::sandbox::root::MAPPED_UID_COUNT;
 
 /// The directory in which all agents on a host record the user ID ranges that they have claimed.
 pub(super) const SHARED_UID_CLAIMS_DIR: &str = "/var/lib/remuda/uids";
+/// The prefix of the files in that directory that claim a range for fresh roots.
+pub(super) const ROOT_CLAIM_PREFIX: &str = "root-";
 /// How long to wait for the lock on the directory of claimed user ID ranges. Another agent holds it only briefly,
 /// unless that agent is suspended.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -270,7 +273,7 @@ pub(super) fn other_claimed_ranges(claims: &Path, instance: &str) -> io::Result<
     let mut found = Vec::new();
     for entry in fs::read_dir(claims)? {
         let path = entry?.path();
-        found.extend(super::root_ids::claimed_id_range(&path));
+        found.extend(claimed_root_range(&path));
         let name = path.file_name().and_then(|name| name.to_str());
         let Some(first) = name.and_then(|name| name.parse::<u32>().ok()) else { continue };
         match record::read::<IdRangeClaim>(&path) {
@@ -283,6 +286,19 @@ pub(super) fn other_claimed_ranges(claims: &Path, instance: &str) -> io::Result<
         }
     }
     Ok(found)
+}
+
+/// Returns the user ID range that a claim file reserves for a worker's fresh root file systems. Returns `None` if the
+/// file is another kind of claim, or is stale, in which case it is deleted.
+fn claimed_root_range(claim: &Path) -> Option<Range<u64>> {
+    let first: u32 = claim.file_name()?.to_str()?.strip_prefix(ROOT_CLAIM_PREFIX)?.parse().ok()?;
+    let recorded = record::read::<PathBuf>(claim).and_then(|file| file.map_or(Ok(None), |file| record::read(&file)));
+    // Treat a claim that cannot be read as valid.
+    if recorded.is_ok_and(|recorded| recorded != Some(first)) {
+        let _ = fs::remove_file(claim);
+        return None;
+    }
+    Some(first.into()..u64::from(first) + u64::from(MAPPED_UID_COUNT))
 }
 
 impl IdRangeClaim {

@@ -10,6 +10,7 @@
 //! `processes::boundary` decides which processes are a job's leftovers.
 
 mod kill;
+mod listing;
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -23,8 +24,8 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::kill::signal;
 pub(crate) use self::kill::{kill_pid, kill_process_group, kill_process_tree, signal_group_of};
-use crate::os::listing::Listing;
-use crate::os::{kernel, listing};
+pub(crate) use self::listing::{all, list_processes_since};
+use crate::os::kernel;
 
 /// A process ID, as it appears in /proc.
 pub(crate) type Pid = i32;
@@ -145,11 +146,6 @@ fn has_other_live_thread(pid: Pid) -> bool {
 /// Returns `true` if this exact process is still alive.
 pub(crate) fn is_alive(id: Id) -> bool {
     matches!(read(id.pid), Ok(Some(process)) if process.id == id && process.is_alive())
-}
-
-/// Lists every process except kernel threads.
-pub(crate) fn all() -> io::Result<Listing> {
-    listing::list_processes()
 }
 
 /// Returns the pids of this process and its ancestors in `all`. These are never treated as a job's leftovers.

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use super::boundary::ProcessSearchScope;
 use super::evidence::StepEvidence;
 use crate::os::process::Process;
-use crate::os::{listing, mounts, process};
+use crate::os::{mounts, process};
 
 /// Names the *bystanders* in `evidence`, the cleaning step's report, and returns `true` if there are any. A bystander
 /// uses a job's own directories, or has been given the job's environment. Call this after the jobs have ended.
@@ -29,7 +29,7 @@ pub(crate) fn report_bystanders(scope: &ProcessSearchScope, evidence: &mut StepE
     let mark = scope.roots.uid().is_none().then(|| scope.roots.process_marker_prefix());
     let has_mark = |pid| mark.as_ref().is_some_and(|mark| matches!(process::environment_entry(pid, mark), Ok(Some(_))));
 
-    let listing = listing::list_processes_since(since)?;
+    let listing = process::list_processes_since(since)?;
     let is_bystander = |process: &Process| uses(process, &directories) || has_mark(process.id.pid);
     let recent = listing.processes.into_iter().filter(is_bystander);
     let older = listing.older.iter().filter(|id| process::has_cwd_below(id.pid, &directories));
@@ -53,7 +53,7 @@ pub(crate) struct OutsideProcesses {
 /// Searches the processes that started at or after `since`, in clock ticks after the boot.
 pub(crate) fn find_outside_processes(directories: &[PathBuf], since: u64) -> io::Result<OutsideProcesses> {
     let mut found = OutsideProcesses::default();
-    for process in listing::list_processes_since(since)?.processes.into_iter().filter(|process| !is_agent(process)) {
+    for process in process::list_processes_since(since)?.processes.into_iter().filter(|process| !is_agent(process)) {
         let paths = [directories, &mounts::paths_in_other_namespace(process.id.pid, directories)].concat();
         match process::ties(process.id.pid, &paths) {
             Ok(Some(_)) => found.users.push(process),

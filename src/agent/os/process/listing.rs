@@ -13,8 +13,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 
-use crate::os::process;
-use crate::os::process::{Id, Pid, Process};
+use crate::os::process::{self, Id, Pid, Process};
 
 /// The maximum number of times that one scan lists /proc. Even a host that starts a thousand processes per second
 /// needs only a few.
@@ -45,7 +44,7 @@ pub(crate) struct Listing {
 }
 
 /// Lists every process except kernel threads.
-pub(super) fn list_processes() -> io::Result<Listing> {
+pub(crate) fn all() -> io::Result<Listing> {
     list_processes_since(0)
 }
 
