@@ -3,6 +3,8 @@
 pub(crate) mod cost;
 pub(crate) mod failover;
 pub(crate) mod figures;
+mod latencies;
 mod load;
 pub(crate) mod logs;
 pub(crate) mod rest;
+pub(crate) mod setup;

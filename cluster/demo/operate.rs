@@ -67,7 +67,7 @@ pub(crate) fn run(earlier: &str) -> Result<bool> {
     ensure!(earlier.remuda().is_file(), "{} is missing: an earlier release's `remuda`", earlier.remuda().display());
     let remuda = beside_me("remuda")?;
     let current = Release(remuda.parent().context("an executable has a folder")?.to_owned());
-    let temp = crate::measure::figures::temp_dir()?;
+    let temp = crate::measure::setup::temp_dir()?;
     let mut deployment = Deployment::new(temp.path())?;
     let cli = Cli { remuda, endpoints: deployment.endpoints().join(","), state_home: temp.path().join("state") };
 

@@ -16,7 +16,7 @@ use procfs::{CurrentSI as _, KernelStats};
 use remuda_client::Client;
 use tokio::task::JoinSet;
 
-use super::{figures, load};
+use super::{latencies, load, setup};
 use crate::cluster::{Cluster, DevChild};
 
 /// The duration of each phase. Including cluster startup and shutdown, the benchmark takes less than a minute.
@@ -24,8 +24,8 @@ const PHASE_DURATION: Duration = Duration::from_secs(12);
 
 /// Runs the benchmark on a new cluster and prints the results.
 pub(crate) fn measure() -> Result<bool> {
-    let temp = figures::temp_dir()?;
-    let (cluster, runtime, client) = figures::start_cluster(temp.path(), load::WORKERS)?;
+    let temp = setup::temp_dir()?;
+    let (cluster, runtime, client) = setup::start_cluster(temp.path(), load::WORKERS)?;
     for (name, callers) in [("alone", 1), ("together", load::WORKERS)] {
         let usage = runtime.block_on(run_phase(&cluster, &client, (name, callers)))?;
         println!("{name}: {usage}");
@@ -115,7 +115,7 @@ impl std::fmt::Display for Usage {
         let rate = count / self.elapsed.as_secs_f64();
         let ms_per_job = |ticks: u64| ticks as f64 * 1e3 / procfs::ticks_per_second() as f64 / count;
         let CpuTime { agents, jobs, replicas, clients, machine } = self.cpu_time;
-        write!(f, "{rate:.1} returns a second; {}", figures::format_latencies(&mut self.latencies.clone()))?;
+        write!(f, "{rate:.1} returns a second; {}", latencies::format_latencies(&mut self.latencies.clone()))?;
         write!(
             f,
             "\n    processor time of one: {:.2} ms on the whole machine; agents {:.2}, ",

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use super::{figures, load};
+use super::{latencies, load, setup};
 use crate::answers::{Replica, Worker, list};
 use crate::cluster::{Cluster, beside_me, wait_for};
 
@@ -102,7 +102,7 @@ pub(crate) fn measure(arguments: &[&str]) -> Result<bool> {
         "{profile} build, 3 replicas, {} workers, a load of {} jobs a second, all on one machine with {} cores",
         load::WORKERS,
         options.rate,
-        figures::cores()
+        setup::cores()
     );
     let mut passed = true;
     for &fault in &options.faults {
@@ -128,7 +128,7 @@ pub(crate) fn measure(arguments: &[&str]) -> Result<bool> {
 fn print_summary(name: &str, samples: &[Sample]) {
     let mut gaps: Vec<Duration> = samples.iter().map(|sample| sample.gap).collect();
     let elections = || samples.iter().map(|sample| sample.elections);
-    println!("  {name:<12}{}", figures::format_latencies(&mut gaps));
+    println!("  {name:<12}{}", latencies::format_latencies(&mut gaps));
     println!(
         "  {:<12}{:.2} elections per fault, at most {}; {} jobs succeeded, {} failed",
         "",
@@ -141,8 +141,8 @@ fn print_summary(name: &str, samples: &[Sample]) {
 
 impl Subject {
     fn start(name: &str, remuda: PathBuf) -> Result<Self> {
-        let directory = figures::temp_dir()?;
-        let (cluster, runtime, client) = figures::start_cluster_with(remuda, directory.path(), load::WORKERS)?;
+        let directory = setup::temp_dir()?;
+        let (cluster, runtime, client) = setup::start_cluster_with(remuda, directory.path(), load::WORKERS)?;
         Ok(Self { name: name.to_owned(), cluster, client, runtime, _directory: directory })
     }
 

@@ -4,18 +4,17 @@
 //! response that the worker is clean and back in the pool. The failover gap is the time from `kill -9` of the leader to
 //! the next successful acquire, which is sent immediately and retried by the client library.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use procfs::CurrentSI as _;
 use remuda_client::Client;
 use remuda_testbed::Fault;
-use tokio::runtime::Runtime;
 
+use super::latencies::{format_latencies, percentile};
+use super::setup::{cores, start_cluster, temp_dir};
 use super::{failover, load, logs, rest};
 use crate::answers::{PoolStats, one};
-use crate::cluster::{Cluster, beside_me};
 
 /// The number of returns to measure. The p99 is then based on ten samples.
 const RETURN_COUNT: usize = 1_000;
@@ -26,15 +25,6 @@ pub(crate) const DEFAULT_KILLS: usize = 100;
 /// The number of workers, which is the same as in the demo.
 const WORKERS: u32 = 4;
 
-/// Creates a temporary directory next to the executable.
-///
-/// The system's temporary directory would skew the results. Jobs get a private `/tmp`, so an agent that lives there
-/// must be made reachable again for every job, which does not happen on a production host.
-pub(crate) fn temp_dir() -> Result<tempfile::TempDir> {
-    let here = std::env::current_exe()?;
-    Ok(tempfile::Builder::new().prefix("figures-").tempdir_in(here.parent().context("a file is in a folder")?)?)
-}
-
 /// The thresholds that the measurements are checked against.
 mod limits {
     use std::time::Duration;
@@ -43,26 +33,6 @@ mod limits {
     pub(super) const MAX_RETURN_P99: Duration = Duration::from_millis(50);
     /// The maximum CPU steal time, in thousandths, at which the machine still counts as idle.
     pub(super) const MAX_STEAL_PERMILLE: u64 = 50;
-}
-
-/// Starts a cluster in `directory` and returns it with a Tokio runtime and a client that uses that runtime.
-pub(crate) fn start_cluster(directory: &Path, workers: u32) -> Result<(Cluster, Runtime, Client)> {
-    start_cluster_with(beside_me("remuda")?, directory, workers)
-}
-
-/// Starts a cluster like [`start_cluster`], from the given `remuda` executable.
-pub(crate) fn start_cluster_with(
-    remuda: PathBuf,
-    directory: &Path,
-    workers: u32,
-) -> Result<(Cluster, Runtime, Client)> {
-    let cluster = Cluster::start_executable(remuda, directory, workers, &[])?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let client = {
-        let _entered = runtime.enter();
-        Client::new(cluster.cli.endpoints.split(','))?
-    };
-    Ok((cluster, runtime, client))
 }
 
 /// Runs all benchmarks and prints the results. Returns `true` if every target is met.
@@ -203,25 +173,4 @@ impl std::fmt::Display for Returns {
         }
         Ok(())
     }
-}
-
-/// Returns the given percentile, in thousandths, of the sorted `times`, using the nearest-rank method.
-pub(crate) fn percentile(times: &[Duration], permille: usize) -> Option<&Duration> {
-    times.get((times.len() * permille).div_ceil(1000).saturating_sub(1))
-}
-
-/// Sorts `times` and formats their median, 99th percentile, minimum and maximum.
-pub(crate) fn format_latencies(times: &mut [Duration]) -> String {
-    times.sort_unstable();
-    let ms = |permille| percentile(times, permille).map_or(0.0, |time| time.as_secs_f64() * 1e3);
-    let p50 = ms(500);
-    let p99 = ms(990);
-    let least = ms(0);
-    let most = ms(1000);
-    format!("p50 {p50:.1} ms, p99 {p99:.1} ms, least {least:.1} ms, most {most:.1} ms ({} times)", times.len())
-}
-
-/// Returns the number of available CPU cores.
-pub(crate) fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
 }

@@ -24,7 +24,7 @@ use rustix::fs::{CWD, Mode, OFlags, fcntl_setfl, mkfifoat};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde::Deserialize;
 
-use super::figures::percentile;
+use super::latencies::percentile;
 use crate::answers::list;
 use crate::cluster::{Cluster, DevChild};
 
@@ -186,7 +186,7 @@ struct Latency {
 
 /// Runs the load on a new cluster and adds the results to `row`.
 fn run_round(row: &mut Row) -> Result<()> {
-    let temp = super::figures::temp_dir()?;
+    let temp = super::setup::temp_dir()?;
     let logs = temp.path().join("dev/logs");
     std::fs::create_dir_all(&logs)?;
     let full = row.log == LogReader::FullDisk;

@@ -32,7 +32,7 @@ mod limits {
 
 /// Measures idle usage on a new cluster and prints it. Returns `true` if the agent stays within its limits.
 pub(crate) fn measure() -> Result<bool> {
-    let temp = super::figures::temp_dir()?;
+    let temp = super::setup::temp_dir()?;
     let cluster = Cluster::start(temp.path(), 0, &[])?;
     let rest = watch(&cluster, temp.path())?;
     cluster.stop()?;
