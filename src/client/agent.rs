@@ -26,11 +26,11 @@ use tonic::transport::{Channel, Endpoint};
 pub(crate) use self::outage::AgentOutage;
 use self::silence::with_silence_timeout;
 use crate::client::Client;
-use crate::confidentiality::is_loopback;
 use crate::endpoints::agent_route;
 use crate::error::{Error, Outcome, reason};
 use crate::execution::lease_proof;
 use crate::lease::LeaseKey;
+use crate::route::is_loopback;
 
 /// How long a direct connection to an agent may take before the client also tries to connect through a replica. It is
 /// enough for the TCP and TLS handshakes within a region.

@@ -1,8 +1,6 @@
 //! Determines whether traffic to an endpoint is safe from eavesdropping. Access tokens are only sent to such endpoints.
 
-use std::net::SocketAddr;
-
-use crate::route::UNIX_SOCKET_PREFIX;
+use crate::route::{UNIX_SOCKET_PREFIX, is_loopback};
 
 /// Returns `true` if traffic to `url` is safe from eavesdropping, because it uses TLS, a Unix socket or a loopback
 /// address. `url` must be in the form that [`Endpoints::urls`](crate::endpoints::Endpoints::urls) returns.
@@ -10,13 +8,6 @@ pub fn transport_is_private(url: &str) -> bool {
     url.starts_with("https://")
         || url.starts_with(UNIX_SOCKET_PREFIX)
         || url.strip_prefix("http://").is_some_and(is_loopback)
-}
-
-/// Returns `true` if `address`, written as `host:port`, refers to the local machine.
-pub(crate) fn is_loopback(address: &str) -> bool {
-    // Text before an `@` is user information, not the host.
-    let is_localhost = address.starts_with("localhost:") && !address.contains('@');
-    is_localhost || address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
 #[cfg(test)]

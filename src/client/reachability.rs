@@ -28,12 +28,11 @@ use crate::acquire::Acquire;
 use crate::agent::{AgentOutage, describe_location};
 use crate::client::Client;
 use crate::clock::deadline_after;
-use crate::confidentiality::is_loopback;
 use crate::error::{Error, Outcome, reason};
 use crate::lease::{Lease, LeaseKey};
 use crate::name::WorkerId;
 use crate::returning::{JobReport, WorkerReturnError};
-use crate::route::UNIX_SOCKET_PREFIX;
+use crate::route::{UNIX_SOCKET_PREFIX, is_loopback};
 
 /// Timeouts and limits for replacing a worker whose agent is unreachable.
 mod limits {

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use remuda_transport::{Dialer, Proxy};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::confidentiality::is_loopback;
 use crate::error::Error;
 
 /// Timeouts for connections.
@@ -114,6 +113,13 @@ impl EndpointConnector {
 /// endpoints may receive an access token without TLS, so a proxy never sees one.
 pub(crate) fn uses_proxy(url: &str) -> bool {
     !url.starts_with(UNIX_SOCKET_PREFIX) && url.split_once("://").is_some_and(|(_, address)| !is_loopback(address))
+}
+
+/// Returns `true` if `address`, written as `host:port`, refers to the local machine.
+pub(crate) fn is_loopback(address: &str) -> bool {
+    // Text before an `@` is user information, not the host.
+    let is_localhost = address.starts_with("localhost:") && !address.contains('@');
+    is_localhost || address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
 /// Converts an endpoint as a user writes it to a URL. If `secure` is `true`, `http` becomes `https`, so that neither an

@@ -6,8 +6,8 @@ use rand::seq::IteratorRandom as _;
 use tonic::transport::Channel;
 
 use super::{Chosen, Endpoints, ReplicaEndpoint, limits};
-use crate::confidentiality::is_loopback;
 use crate::connections::{InFlightGuard, Purpose};
+use crate::route::is_loopback;
 
 impl Endpoints {
     /// Chooses an endpoint whose URL is not in `tried`, or returns `None` if all endpoints have been tried.

@@ -14,10 +14,10 @@ use super::{Execution, RECONNECT_BACKOFF, agent_timeout_error, limits};
 use crate::agent::{AgentOutage, name_agent};
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::confidentiality::is_loopback;
 use crate::error::Error;
 use crate::lease::LeaseKey;
 use crate::retry::CallOptions;
+use crate::route::is_loopback;
 
 /// The agent's endpoint and the channel to it. There is no channel while the agent is disconnected from the cluster.
 #[derive(Debug)]

@@ -96,7 +96,7 @@ pub fn worker_to_proto(worker: &Worker, context: WorkerContext) -> v1::Worker {
         }
         WorkerState::Busy(_) => {
             let commands_disabled =
-                context.missing_capabilities.iter().any(|name| name == super::agent::COMMANDS_CAPABILITY);
+                context.missing_capabilities.iter().any(|name| name == remuda_registry::agent::COMMANDS_CAPABILITY);
             let held = super::lease::lease_to_proto(worker, &context.endpoint, context.now);
             lease = held.map(|held| v1::Lease { commands_disabled, ..held });
         }
