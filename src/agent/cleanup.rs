@@ -51,6 +51,7 @@ use crate::{directories, failpoint, health};
 pub(crate) mod background_deletion;
 pub(crate) mod caches;
 mod directory_stack;
+mod entries;
 mod files;
 mod folder_aside;
 mod ipc;

@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::caches;
-use super::files::entry_names;
+use super::entries::entry_names;
 use super::walk::{TreeDeleter, is_disk_space_low};
 use crate::directories::aside;
 use crate::host::Host;

@@ -32,7 +32,7 @@ use rustix::fs::{AtFlags, CWD, FileType};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::files::entry_names;
+use super::entries::entry_names;
 use super::marker;
 use super::walk::TreeDeleter;
 use crate::directories::caches::{

@@ -29,12 +29,13 @@ use remuda_daemon::io_errors::with_context;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
+use super::entries::{entry_names, exists, needs_deletion_now};
 use super::folder_aside;
 use super::walk::{Selection, TreeDeleter, is_disk_space_low};
 use crate::directories::attributes::DirectoryAttributes;
 use crate::directories::{aside, attributes};
 use crate::failpoint;
-use crate::host::{CACHE_LINK_PREFIX, Host, WorkerPaths};
+use crate::host::{CACHE_LINK_PREFIX, WorkerPaths};
 use crate::os::mounts::Stacks;
 use crate::os::{mounts, open};
 use crate::processes::{StepControl, StepError, StepTally};
@@ -351,16 +352,6 @@ impl<'a> LeaseFileRemoval<'a> {
     }
 }
 
-/// Returns `true` if an entry of a directory for files awaiting deletion cannot be left to the background task. That
-/// task may have just deleted it.
-pub(super) fn needs_deletion_now(host: &Host, aside: BorrowedFd<'_>, name: &CStr) -> bool {
-    !aside::is_inaccessible(host, aside, name) && exists(aside, name)
-}
-
-fn exists(directory: BorrowedFd<'_>, name: &CStr) -> bool {
-    !matches!(rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW), Err(Errno::NOENT))
-}
-
 /// Returns `true` if cleaning must remove this entry of a worker's `leases` or `tmp` directory. Entries are named by
 /// lease epoch, and only those above `run_token`, the cleaning run's fencing token, are kept.
 fn should_remove_lease_entry(name: &CStr, run_token: u64) -> bool {
@@ -396,24 +387,4 @@ fn open_subdirectory(
         }
     }
     Err(io::Error::other(format!("cannot create directory {name}: another process keeps replacing it")).into())
-}
-
-/// Returns the names in a directory, read through a separate descriptor. Use this only for small directories.
-pub(super) fn entry_names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
-    first_entry_names(directory, usize::MAX)
-}
-
-/// Returns up to `limit` of the names in a directory.
-pub(super) fn first_entry_names(directory: BorrowedFd<'_>, limit: usize) -> io::Result<Vec<CString>> {
-    let mut found = Vec::new();
-    for entry in rustix::fs::Dir::read_from(directory)? {
-        if found.len() == limit {
-            break;
-        }
-        let name = entry?.file_name().to_owned();
-        if !matches!(name.to_bytes(), b"." | b"..") {
-            found.push(name);
-        }
-    }
-    Ok(found)
 }

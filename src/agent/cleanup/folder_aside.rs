@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, IFlags, Mode, RenameFlags};
 use rustix::io::Errno;
 
-use super::files::{entry_names, first_entry_names, needs_deletion_now};
+use super::entries::{entry_names, first_entry_names, needs_deletion_now};
 use super::walk::TreeDeleter;
 use crate::directories::{aside, attributes};
 use crate::host::WorkerPaths;
