@@ -116,7 +116,8 @@ impl CiToken {
             }
             Self::Text(text) => text.clone(),
         };
-        let text = text.trim();
+        // A variable that was filled from a file still has that file's byte order mark.
+        let text = text.trim_start_matches('\u{feff}').trim();
         if text.is_empty() {
             Err(CiServerError::refusal("the CI server's token is empty"))
         } else {
