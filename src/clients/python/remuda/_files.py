@@ -1,22 +1,22 @@
 """Writes local files to a copy stream, and unpacks such a stream into local files.
 
 This mirrors `src/transfer`, which workers and the command line use, and which explains the design. `copy.proto` describes
-the stream's format.
+the stream's format. The code that runs for each file uses strings and descriptors, because `Path` and file objects cost
+more than the system calls.
 """
 
 import errno
 import os
 import shutil
 import stat
+import sys
 import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path, PurePath
-from typing import BinaryIO
-
-from google.protobuf.timestamp_pb2 import Timestamp
+from os.path import basename
+from pathlib import Path
 
 from remuda._lease import log
 from remuda.agent.v1 import copy_pb2
@@ -36,6 +36,8 @@ NANOSECONDS_PER_SECOND = 10**9
 TIME_STEP = 1000
 # The resolution of the kernel's file timestamps, in seconds.
 TIMESTAMP_RESOLUTION = 0.01
+# Without this flag, Windows translates line endings.
+O_BINARY = getattr(os, "O_BINARY", 0)
 
 
 class Report:
@@ -45,9 +47,9 @@ class Report:
         """Create an empty report."""
         self._failures: list[str] = []
 
-    def add_file_failure(self, path: Path, cause: OSError | str) -> None:
+    def add_file_failure(self, path: str | Path, cause: OSError) -> None:
         """Record that one file could not be copied."""
-        self._failures.append(f"{path}: {_describe(cause)}")
+        self._failures.append(f"{Path(path)}: {cause.strerror or cause}")
 
     def add_failure(self, message: str) -> None:
         """Record a failure that is described by a complete message."""
@@ -82,11 +84,9 @@ class Sender:
         try:
             info = path.stat()
             if stat.S_ISDIR(info.st_mode):
-                self._send_directory(path, name, info, b"")
-            elif stat.S_ISREG(info.st_mode):
-                self._send_file(path, name)
+                self._send_directory(path, name, info, "")
             else:
-                self._send_stream(path, name)
+                self._send_file(path, name, is_stream=not stat.S_ISREG(info.st_mode))
         except FileNotFoundError:
             self._report.add_failure(f"no file or folder {source}")
         except OSError as exc:
@@ -110,41 +110,40 @@ class Sender:
         self._buffer.clear()
 
     def _begin(self, name: str, kind: copy_pb2.FileKind, info: os.stat_result, target: bytes = b"") -> None:
-        seconds, nanos = divmod(info.st_mtime_ns, NANOSECONDS_PER_SECOND)
-        file = copy_pb2.CopiedFile(
-            name=os.fsencode(name),
-            kind=kind,
-            # Drop the setuid and setgid bits, because the copy has a different owner.
-            mode=info.st_mode & 0o1777,
-            modified=Timestamp(seconds=seconds, nanos=nanos),
-            target=target,
-        )
-        self._add(copy_pb2.CopyPart(begin=file))
+        # Setting fields takes half as long as passing nested messages to a constructor.
+        part = copy_pb2.CopyPart()
+        file = part.begin
+        file.name, file.kind, file.target = os.fsencode(name), kind, target
+        # Drop the setuid and setgid bits, because the copy has a different owner.
+        file.mode = info.st_mode & 0o1777
+        file.modified.seconds, file.modified.nanos = divmod(info.st_mtime_ns, NANOSECONDS_PER_SECOND)
+        self._add(part)
 
     def _end(self, size: int = 0, *, cut: bool = False) -> None:
-        self._add(copy_pb2.CopyPart(end=copy_pb2.CopiedEnd(size=size, cut=cut)))
+        part = copy_pb2.CopyPart()
+        part.end.size, part.end.cut = size, cut
+        self._add(part)
 
-    def _send_directory(self, path: Path, name: str, info: os.stat_result, relative_path: bytes) -> None:
+    def _send_directory(self, path: str | Path, name: str, info: os.stat_result, prefix: str) -> None:
         with os.scandir(path) as entries:
             self._begin(name, copy_pb2.FILE_KIND_FOLDER, info)
             for entry in entries:
                 if _is_staging_name(entry.name):
                     continue
-                entry_path = relative_path + b"/" * bool(relative_path) + os.fsencode(entry.name)
                 try:
-                    self._send_entry(Path(entry.path), entry.name, entry.stat(follow_symlinks=False), entry_path)
+                    self._send_entry(entry.path, entry.name, entry.stat(follow_symlinks=False), prefix + entry.name)
                 except FileNotFoundError:
                     log.warning("%s was removed during the copy", entry.path)
                 except OSError as exc:
-                    self._report.add_file_failure(Path(entry.path), exc)
+                    self._report.add_file_failure(entry.path, exc)
         self._end()
 
-    def _send_entry(self, path: Path, name: str, info: os.stat_result, relative_path: bytes) -> None:
+    def _send_entry(self, path: str, name: str, info: os.stat_result, relative_path: str) -> None:
         kind = stat.S_IFMT(info.st_mode)
         if kind == stat.S_IFDIR:
-            self._send_directory(path, name, info, relative_path)
+            self._send_directory(path, name, info, f"{relative_path}/")
         elif kind == stat.S_IFLNK:
-            target = os.fsencode(path.readlink())
+            target = os.fsencode(Path(path).readlink())
             self._begin(name, copy_pb2.FILE_KIND_LINK, info, target)
             self._end()
         elif kind == stat.S_IFIFO:
@@ -158,61 +157,52 @@ class Sender:
         else:
             self._send_file(path, name)
             if info.st_nlink > 1:
-                self._hard_links[info.st_dev, info.st_ino] = relative_path
+                self._hard_links[info.st_dev, info.st_ino] = os.fsencode(relative_path)
 
-    def _send_file(self, path: Path, name: str) -> None:
-        with path.open("rb", buffering=0) as file:
-            info = os.fstat(file.fileno())
-            self._begin(name, copy_pb2.FILE_KIND_FILE, info)
-            if _is_generated(file.fileno(), info):
-                self._send_until_eof(path, file)
-                return
+    def _send_file(self, path: str | Path, name: str, *, is_stream: bool = False) -> None:
+        """Send a regular file. With `is_stream`, send everything that can be read from a pipe or device as one."""
+        file = os.open(path, os.O_RDONLY | O_BINARY)
+        try:
+            info = os.fstat(file)
+            if is_stream:
+                begin = copy_pb2.CopiedFile(name=os.fsencode(name), kind=copy_pb2.FILE_KIND_FILE, mode=0o644)
+                self._add(copy_pb2.CopyPart(begin=begin))
+            else:
+                self._begin(name, copy_pb2.FILE_KIND_FILE, info)
+
             try:
-                # If the file grows meanwhile, only its original length is sent.
-                size = self._send_content(file, info)
+                has_size = not (is_stream or _is_generated(file, info))
+                size = self._send_content(path, file, info) if has_size else self._send_range(file, 0, sys.maxsize)
             except OSError as exc:
                 self._report.add_file_failure(path, exc)
                 self._end(cut=True)
-                return
-            now = os.fstat(file.fileno())
-            if (size, now.st_size, now.st_mtime_ns) != (info.st_size, info.st_size, info.st_mtime_ns):
-                log.warning("%s changed while it was copied", path)
-            self._end(size)
+            else:
+                self._end(size)
+        finally:
+            os.close(file)
 
-    def _send_content(self, file: BinaryIO, info: os.stat_result) -> int:
-        for begin, end in _data_ranges(file.fileno(), info):
-            offset = begin
-            while offset < end:
-                file.seek(offset)
-                data = file.read(min(end - offset, MAX_DATA_BYTES))
-                if not data:
-                    return offset
-                self._send_data(offset, data)
-                offset += len(data)
-        return info.st_size
+    def _send_content(self, path: str | Path, file: int, info: os.stat_result) -> int:
+        """Send a file's data, and return its size. If the file grows meanwhile, only its original length is sent."""
+        size = info.st_size
+        for begin, end in _data_ranges(file, info):
+            os.lseek(file, begin, os.SEEK_SET)
+            if (offset := self._send_range(file, begin, end)) < end:
+                size = offset
+                break
 
-    def _send_data(self, offset: int, data: bytes) -> None:
-        self._add(copy_pb2.CopyPart(data=copy_pb2.CopiedData(offset=offset, data=data)))
+        now = os.fstat(file)
+        if (size, now.st_size, now.st_mtime_ns) != (info.st_size, info.st_size, info.st_mtime_ns):
+            log.warning("%s changed while it was copied", path)
+        return size
 
-    def _send_stream(self, path: Path, name: str) -> None:
-        """Send everything that can be read from a pipe or device as a regular file."""
-        with path.open("rb", buffering=0) as file:
-            begin = copy_pb2.CopiedFile(name=os.fsencode(name), kind=copy_pb2.FILE_KIND_FILE, mode=0o644)
-            self._add(copy_pb2.CopyPart(begin=begin))
-            self._send_until_eof(path, file)
-
-    def _send_until_eof(self, path: Path, file: BinaryIO) -> None:
-        """Send the content of a file whose size is unknown, and end its entry."""
-        offset = 0
-        try:
-            while data := file.read(MAX_DATA_BYTES):
-                self._send_data(offset, data)
-                offset += len(data)
-        except OSError as exc:
-            self._report.add_file_failure(path, exc)
-            self._end(cut=True)
-            return
-        self._end(offset)
+    def _send_range(self, file: int, offset: int, end: int) -> int:
+        """Send data from the file's position, which is `offset`, up to `end` or the file's end. Return the new offset."""
+        while offset < end and (data := os.read(file, min(end - offset, MAX_DATA_BYTES))):
+            part = copy_pb2.CopyPart()
+            part.data.offset, part.data.data = offset, data
+            self._add(part)
+            offset += len(data)
+        return offset
 
 
 def _is_generated(file: int, info: os.stat_result) -> bool:
@@ -250,13 +240,10 @@ class Receiver:
         self._has_trailing_slash = target.endswith(("/", os.sep))
         self._read = read
         self._report = report
-        self._buffer = bytearray()
         # The path in the staging directory and the name of each top-level entry.
         self._top_level_entries: list[tuple[Path, str]] = []
-        # Entries that could not be created. Their content and children are skipped.
-        self._skipped: set[Path] = set()
         # The regular files in the staging directory, by their modification times on the worker.
-        self._files_by_time: dict[int, list[Path]] = {}
+        self._files_by_time: dict[tuple[int, int], list[str]] = {}
 
     def receive(self) -> None:
         """Receive the copy. If the stream is invalid or truncated, the target is unchanged, unless it is a pipe or device."""
@@ -266,7 +253,7 @@ class Receiver:
             and (not self._target.is_file() or _follow_symlinks(self._target) is None)
         ):
             with self._target.open("wb", buffering=0) as stream:
-                self._write_to_stream(stream)
+                self._write_to_stream(stream.fileno())
             return
         parent = self._target if self._target.is_dir() else (_follow_symlinks(self._target) or self._target).parent
         staging = self._make_staging_directory(parent)
@@ -291,17 +278,23 @@ class Receiver:
 
     def _parts(self) -> Iterator[copy_pb2.CopyPart]:
         """Yield the stream's parts up to its end marker."""
+        buffer, position = b"", 0
         while True:
             length = shift = 0
-            while True:
-                byte = self._read_exactly(1)[0]
+            byte = VARINT_CONTINUATION
+            while byte >= VARINT_CONTINUATION:
+                if position == len(buffer):
+                    buffer, position = self._extend(b"", 1), 0
+                byte = buffer[position]
                 length |= byte % VARINT_CONTINUATION << shift
-                shift += 7
-                if byte < VARINT_CONTINUATION or length > MAX_PART_BYTES:
-                    break
-            if length > MAX_PART_BYTES:
-                raise OSError("invalid copy stream: a message is too long")
-            part = copy_pb2.CopyPart.FromString(self._read_exactly(length))
+                position, shift = position + 1, shift + 7
+                if length > MAX_PART_BYTES:
+                    raise OSError("invalid copy stream: a message is too long")
+
+            if position + length > len(buffer):
+                buffer, position = self._extend(buffer[position:], length), 0
+            part = copy_pb2.CopyPart.FromString(buffer[position : position + length])
+            position += length
             if part.HasField("done"):
                 # Drain the stream, so that the sender finishes before the copy is reported as complete.
                 while self._read():
@@ -309,17 +302,15 @@ class Receiver:
                 return
             yield part
 
-    def _read_exactly(self, length: int) -> bytes:
-        while len(self._buffer) < length:
-            chunk = self._read()
-            if not chunk:
+    def _extend(self, buffer: bytes, length: int) -> bytes:
+        """Return `buffer` followed by enough chunks of the stream to reach at least `length` bytes."""
+        while len(buffer) < length:
+            if not (chunk := self._read()):
                 raise EOFError("the copy was cut short, so nothing was changed")
-            self._buffer += chunk
-        taken = bytes(self._buffer[:length])
-        del self._buffer[:length]
-        return taken
+            buffer += chunk
+        return buffer
 
-    def _write_to_stream(self, stream: BinaryIO) -> None:
+    def _write_to_stream(self, stream: int) -> None:
         """Write a single file directly to a target that cannot be replaced, such as a pipe."""
         written = 0
         for part in self._parts():
@@ -331,30 +322,45 @@ class Receiver:
             written += _write(stream, part.data.data)
 
     def _unpack(self, staging: Path) -> None:
-        current, opened = staging, list[tuple[copy_pb2.CopiedFile, BinaryIO | None]]()
+        # The entries that have begun and not ended. The path is None if the entry or its parent could not be created.
+        opened: list[tuple[str | None, copy_pb2.CopiedFile]] = []
+        file, written = None, 0
         try:
             for part in self._parts():
                 if part.HasField("begin"):
-                    current = self._enter(current, os.fsdecode(part.begin.name), opened[-1][0] if opened else None)
-                    opened.append((part.begin, self._create(current, part.begin)))
-                elif part.HasField("data") and (file := opened[-1][1]):
-                    file.seek(part.data.offset)
-                    _write(file, part.data.data)
+                    entry = part.begin
+                    path = self._enter(staging, os.fsdecode(entry.name), opened)
+                    path, file = self._create(path, entry) if path else (None, None)
+                    opened.append((path, entry))
+                    written = 0
+                elif part.HasField("data") and file is not None:
+                    chunk = part.data
+                    if chunk.offset != written:
+                        written = os.lseek(file, chunk.offset, os.SEEK_SET)
+                    written += _write(file, chunk.data)
                 elif part.HasField("end"):
-                    entry, file = opened.pop()
-                    if file:
-                        file.truncate(part.end.size)
-                        file.close()
-                        self._files_by_time.setdefault(entry.modified.ToNanoseconds(), []).append(current)
-                    if current not in self._skipped and os.path.lexists(current):
-                        _apply_mode(current, entry)
-                    if part.end.cut:
-                        current.unlink(missing_ok=True)
-                    current = current.parent
+                    end = part.end
+                    if file is not None:
+                        if end.size != written:
+                            os.ftruncate(file, end.size)
+                        # Even a failed `close` releases the descriptor, so it must not be closed again.
+                        finished, file = file, None
+                        os.close(finished)
+                    self._finish(*opened.pop(), cut=end.cut)
         finally:
-            for _, file in opened:
-                if file:
-                    file.close()
+            if file is not None:
+                os.close(file)
+
+    def _finish(self, path: str | None, entry: copy_pb2.CopiedFile, *, cut: bool) -> None:
+        """Remove an entry that was cut short. Give any other its permissions, if the file system supports them."""
+        if path and cut:
+            Path(path).unlink()
+        elif path and entry.kind not in (copy_pb2.FILE_KIND_SAME, copy_pb2.FILE_KIND_LINK):
+            with suppress(OSError):
+                os.chmod(path, entry.mode & 0o1777)  # noqa: PTH101
+            if entry.kind == copy_pb2.FILE_KIND_FILE:
+                modified = entry.modified
+                self._files_by_time.setdefault((modified.seconds, modified.nanos), []).append(path)
 
     def _date_files(self, staging: Path) -> None:
         """Give the files the present time in the worker's order, so that they are newer than earlier products."""
@@ -369,60 +375,51 @@ class Receiver:
         # Wait for the file system's clock to advance, so that later writes are newer than these files.
         time.sleep(TIMESTAMP_RESOLUTION)
 
-    def _enter(self, current: Path, name: str, parent: copy_pb2.CopiedFile | None) -> Path:
-        """Return the staging path for a new entry. Reject names that could lead outside the staging directory."""
-        if parent is not None and parent.kind != copy_pb2.FILE_KIND_FOLDER:
+    def _enter(self, staging: Path, name: str, opened: list[tuple[str | None, copy_pb2.CopiedFile]]) -> str | None:
+        """Return a new entry's staging path, or None to skip it. Reject names that could lead outside `staging`."""
+        if opened and opened[-1][1].kind != copy_pb2.FILE_KIND_FOLDER:
             raise OSError("invalid copy stream: the parent of an entry is not a directory")
-        is_first = parent is None
-        if not (_is_plain_name(name) or (is_first and not name)):
+        if (opened or name) and not _is_plain_name(name):
             raise OSError("invalid copy stream: invalid file name")
-        if is_first:
-            current /= str(len(self._top_level_entries))
-            self._top_level_entries.append((current, name))
-            return current
-        return current / name
+        if opened:
+            parent = opened[-1][0]
+            return parent and parent + os.sep + name
+        path = staging / str(len(self._top_level_entries))
+        self._top_level_entries.append((path, name))
+        return str(path)
 
-    def _create(self, path: Path, file: copy_pb2.CopiedFile) -> BinaryIO | None:
-        if path.parent in self._skipped:
-            self._skipped.add(path)
-            return None
+    def _create(self, path: str, file: copy_pb2.CopiedFile) -> tuple[str | None, int | None]:
+        """Create an entry, and return its path and a regular file's descriptor. The path is None if it was skipped."""
         try:
             if file.kind == copy_pb2.FILE_KIND_FILE:
-                return path.open("xb", buffering=0)
-            if file.kind == copy_pb2.FILE_KIND_FOLDER:
-                path.mkdir(0o700)
-                return None
+                return path, os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | O_BINARY, 0o666)
+            self._create_other(Path(path), file)
         except OSError as exc:
-            if exc.errno != errno.ENAMETOOLONG:
+            # Not every file system supports links and named pipes, so their failures are only recorded.
+            if file.kind in (copy_pb2.FILE_KIND_FILE, copy_pb2.FILE_KIND_FOLDER) and exc.errno != errno.ENAMETOOLONG:
                 raise
-            self._report.add_file_failure(path.relative_to(self._top_level_entries[-1][0].parent), exc)
-            self._skipped.add(path)
-            return None
-        self._create_special(path, file)
-        return None
+            self._report.add_file_failure(Path(path).relative_to(self._top_level_entries[-1][0].parent), exc)
+            return None, None
+        return path, None
 
-    def _create_special(self, path: Path, file: copy_pb2.CopiedFile) -> None:
-        """Create a symlink, hard link or named pipe. Not every file system supports them, so a failure is only recorded."""
-        try:
-            if file.kind == copy_pb2.FILE_KIND_LINK:
-                path.symlink_to(os.fsdecode(file.target))
-            elif file.kind == copy_pb2.FILE_KIND_PIPE:
-                _make_fifo(path)
-            elif file.kind == copy_pb2.FILE_KIND_SAME:
-                first = self._resolve_hard_link(os.fsdecode(file.target))
-                try:
-                    path.hardlink_to(first)
-                except OSError:
-                    shutil.copy2(first, path)
-            else:
-                self._report.add_file_failure(
-                    path.relative_to(self._top_level_entries[-1][0].parent),
-                    "has a file type that this release does not support",
-                )
-                self._skipped.add(path)
-        except OSError as exc:
-            self._report.add_file_failure(path.relative_to(self._top_level_entries[-1][0].parent), exc)
-            self._skipped.add(path)
+    def _create_other(self, path: Path, file: copy_pb2.CopiedFile) -> None:
+        """Create a directory, symlink, named pipe or hard link."""
+        if file.kind == copy_pb2.FILE_KIND_FOLDER:
+            path.mkdir(0o700)
+        elif file.kind == copy_pb2.FILE_KIND_LINK:
+            path.symlink_to(os.fsdecode(file.target))
+        elif file.kind == copy_pb2.FILE_KIND_PIPE:
+            _make_fifo(path)
+        elif file.kind == copy_pb2.FILE_KIND_SAME:
+            first = self._resolve_hard_link(os.fsdecode(file.target))
+            try:
+                path.hardlink_to(first)
+            except OSError:
+                # The name must be new, because copying would follow a symlink that an earlier entry has put there.
+                path.touch(exist_ok=False)
+                shutil.copy2(first, path)
+        else:
+            raise OSError("has a file type that this release does not support")
 
     def _resolve_hard_link(self, target: str) -> Path:
         """Return the staging path of the earlier file that a hard link refers to."""
@@ -557,14 +554,7 @@ def _make_fifo(path: Path) -> None:
 
 def _is_plain_name(name: str) -> bool:
     """Return whether a name stays inside its directory. On Windows, a backslash or a drive would lead elsewhere."""
-    return name not in ("", ".", "..") and "\0" not in name and PurePath(name).name == name
-
-
-def _apply_mode(path: Path, file: copy_pb2.CopiedFile) -> None:
-    """Set a file's permissions, if the file system supports them."""
-    if file.kind not in (copy_pb2.FILE_KIND_SAME, copy_pb2.FILE_KIND_LINK):
-        with suppress(OSError):
-            path.chmod(file.mode & 0o1777)
+    return name not in ("", ".", "..") and "\0" not in name and basename(name) == name  # noqa: PTH119
 
 
 def _copy_metadata(path: Path, info: os.stat_result) -> None:
@@ -585,12 +575,12 @@ def _follow_symlinks(path: Path) -> Path | None:
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
 
 
-def _write(file: BinaryIO, data: bytes) -> int:
-    """Write all of `data`, since an unbuffered file may accept only part of it. Return its length."""
-    remaining = memoryview(data)
-    while remaining:
-        remaining = remaining[file.write(remaining) :]
-    return len(data)
+def _write(file: int, data: bytes) -> int:
+    """Write all of `data`, since a file may accept only part of it at a time. Return its length."""
+    written = 0
+    while written < len(data):
+        written += os.write(file, data[written:])
+    return written
 
 
 def _is_staging_name(name: str) -> bool:
@@ -604,7 +594,3 @@ def _remove_staging_directory(staging: Path) -> None:
     for directory, _, _ in os.walk(staging):
         Path(directory).chmod(0o700)
     shutil.rmtree(staging, ignore_errors=True)
-
-
-def _describe(exc: OSError | str) -> str:
-    return exc if isinstance(exc, str) else exc.strerror or str(exc)

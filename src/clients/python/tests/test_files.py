@@ -2,6 +2,7 @@
 
 import io
 import os
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,9 @@ def test_directory_copy_preserves_order_holes_and_hard_links(source, tmp_path):
     there = tmp_path / "there"
     assert order_of_times(there / "source") == order_of_times(source)
     assert (there / "holes").stat().st_blocks < 1000
+    with (there / "holes").open("rb") as file:
+        file.seek(1 << 30)
+        assert (file.read(7), file.seek(0, os.SEEK_END)) == (b"middle\0", 1 << 31)
     assert (there / "deep/a").stat().st_ino == (there / "deep/same").stat().st_ino
     assert not list(tmp_path.rglob(".remuda-*"))
 
@@ -115,12 +119,12 @@ def test_the_whole_target_of_a_symlink_is_resolved(target, tmp_path):
 
 
 def receive_entries(entries, target):
-    """Receive a hand-made stream. Each entry is (name, kind, link target), or None to end the last open entry."""
+    """Receive a hand-made stream. Each entry is (name, kind, link target). None or "cut" ends the last open entry."""
     stream, report = io.BytesIO(), Report()
     sender = Sender(stream.write, report)
     for entry in entries:
-        if entry is None:
-            sender._end()
+        if entry in (None, "cut"):
+            sender._end(cut=entry == "cut")
         else:
             name, kind, link = entry
             file = copy_pb2.CopiedFile(name=name, kind=kind, mode=0o777, target=os.fsencode(link))
@@ -149,6 +153,24 @@ def test_a_malformed_stream_changes_nothing_outside_the_destination(case, tmp_pa
     with pytest.raises(OSError, match=r"not a directory|File exists|cannot replace a directory with a file"):
         receive_entries(entries[case], tmp_path / "out")
     assert (list(outside.iterdir()), outside.stat().st_mode & 0o777) == ([], 0o700)
+
+
+@pytest.mark.parametrize("case", ["hard link over a symlink", "symlink after a cut file", "symlink after a cut pipe"])
+def test_a_name_that_is_used_twice_does_not_change_the_target_of_a_symlink(case, tmp_path):
+    outside = tmp_path / "outside"
+    outside.write_text("mine")
+    os.utime(outside, (1, 1))
+    link = (b"x", copy_pb2.FILE_KIND_LINK, outside)
+    file = (b"x", copy_pb2.FILE_KIND_FILE, "")
+    first, same = (b"first", copy_pb2.FILE_KIND_FILE, ""), (b"x", copy_pb2.FILE_KIND_SAME, "first")
+    entries = {
+        "hard link over a symlink": [first, None, link, None, same, None],
+        "symlink after a cut file": [file, "cut", link, None],
+        "symlink after a cut pipe": [file, None, (b"x", copy_pb2.FILE_KIND_PIPE, ""), "cut", link, None],
+    }
+    with nullcontext() if case == "symlink after a cut file" else pytest.raises(OSError, match="File exists"):
+        receive_entries([(b"d", copy_pb2.FILE_KIND_FOLDER, ""), *entries[case], None], tmp_path / "out")
+    assert (outside.read_text(), outside.stat().st_mtime) == ("mine", 1)
 
 
 def test_truncated_stream_changes_nothing(source, tmp_path):

@@ -1,8 +1,9 @@
 """Tests that the package works without the functions that Python lacks on Windows, by removing them on Linux."""
 
+import ntpath
 import subprocess
 import sys
-from pathlib import Path, PureWindowsPath
+from pathlib import Path
 
 import pytest
 
@@ -28,5 +29,5 @@ def test_commands_copies_and_signals_work(tmp_path: Path) -> None:
 def test_a_downloaded_name_cannot_be_a_windows_path(monkeypatch: pytest.MonkeyPatch) -> None:
     names = ["plain", "..\\up", "C:drive", "a/b", "a/", ".."]
     assert list(filter(_files._is_plain_name, names)) == ["plain", "..\\up", "C:drive"]
-    monkeypatch.setattr(_files, "PurePath", PureWindowsPath)
+    monkeypatch.setattr(_files, "basename", ntpath.basename)
     assert list(filter(_files._is_plain_name, names)) == ["plain"]
