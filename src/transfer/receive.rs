@@ -22,7 +22,7 @@ use rustix::fs::Mode;
 
 use super::parts::{PartReader, invalid_stream_error};
 use super::place::{CopyDestination, StagedEntry, StagedFileMover};
-use super::stage::StagingDirectory;
+use super::stage::{StagingDirectory, link_or_copy};
 use super::{Report, as_path, error_message, is_plain_name, with_path};
 
 /// The destination of a copy.
@@ -185,11 +185,7 @@ impl IncomingCopy<'_> {
             FileKind::Folder => fs::DirBuilder::new().mode(0o700).create(path).map(|()| None),
             FileKind::Link => std::os::unix::fs::symlink(as_path(&file.target), path).map(|()| None),
             FileKind::Pipe => crate::os::create_fifo(path, Mode::RUSR | Mode::WUSR).map(|()| None),
-            FileKind::Same => {
-                let first = self.hard_link_source(as_path(&file.target))?;
-                // Fall back to copying, since not all file systems support hard links.
-                fs::hard_link(&first, path).or_else(|_| fs::copy(&first, path).map(drop)).map(|()| None)
-            }
+            FileKind::Same => link_or_copy(&self.hard_link_source(as_path(&file.target))?, path).map(|()| None),
             FileKind::Unspecified => {
                 Err(io::Error::new(ErrorKind::Unsupported, "has a file type that this release does not support"))
             }

@@ -49,6 +49,12 @@ impl Drop for StagingDirectory {
     }
 }
 
+/// Gives the regular file `from` the new name `to`, or copies it there if the file system has no hard links.
+pub(super) fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
+    // The name must be new, because a copy would overwrite an existing file, and follow a symlink.
+    fs::hard_link(from, to).or_else(|_| fs::File::create_new(to).and_then(|_| fs::copy(from, to)).map(drop))
+}
+
 /// Gives a directory's owner full access to it, and does nothing for other files. Returns `true` if the permissions
 /// changed. If that fails, the operation that needed the access reports the error.
 pub(super) fn grant_owner_access(directory: &Path) -> bool {

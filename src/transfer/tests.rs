@@ -378,6 +378,34 @@ fn truncated_or_invalid_stream_changes_nothing() {
 }
 
 #[test]
+fn a_hard_link_is_not_written_through_a_symlink_of_the_same_name() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let outside = temp_dir.path().join("outside");
+    fs::write(&outside, "mine").unwrap();
+
+    let begin = |name: &str, kind: FileKind, target: &str| {
+        let (name, target) = (name.into(), target.into());
+        Part::Begin(CopiedFile { name, kind: kind.into(), mode: 0o755, modified: None, target })
+    };
+    let end = || Part::End(CopiedEnd::default());
+    let mut stream = Vec::new();
+    encode_part(begin("d", FileKind::Folder, ""), &mut stream);
+    for (name, kind, target) in [
+        ("first", FileKind::File, ""),
+        ("x", FileKind::Link, outside.to_str().unwrap()),
+        ("x", FileKind::Same, "first"),
+    ] {
+        [begin(name, kind, target), end()].into_iter().for_each(|part| encode_part(part, &mut stream));
+    }
+    [end(), Part::Done(CopyDone {})].into_iter().for_each(|part| encode_part(part, &mut stream));
+
+    let target = Target { path: temp_dir.path().join("new"), into_folder: false, confined: true };
+    let (mut failures, _) = report();
+    receive(&target, &stream[..], &mut failures).unwrap();
+    assert_eq!((fs::read_to_string(&outside).unwrap().as_str(), failures.failures()), ("mine", 1));
+}
+
+#[test]
 fn a_path_that_is_too_long_keeps_nothing_else_from_being_copied() {
     let temp_dir = tempfile::tempdir().unwrap();
     let begin = |name: &str, kind: FileKind| {

@@ -20,6 +20,7 @@ use remuda_wire::agent::v1::ProjectFile;
 use super::files::{self, ProjectTree, parent_of};
 use super::index::{ContentHash, FileHashEntry, FileHashIndex, FileStatSnapshot, SigningKey, changed_at};
 use crate::dates::Dates;
+use crate::stage::link_or_copy;
 use crate::{Report, as_path, error_message, shown};
 
 /// The results to fetch from a worker, and the local directory that receives them.
@@ -366,6 +367,6 @@ fn save_copy(from: &Path, backups: &Path, path: &[u8]) -> io::Result<()> {
     let to = backups.join(as_path(path));
     match fs::read_link(from) {
         Ok(target) => std::os::unix::fs::symlink(target, to),
-        Err(_) => fs::hard_link(from, &to).or_else(|_| fs::copy(from, &to).map(drop)),
+        Err(_) => link_or_copy(from, &to),
     }
 }

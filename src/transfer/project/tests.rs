@@ -481,6 +481,10 @@ fn decides_what_to_do_with_a_fetched_file() {
 /// Fetches `requested` from a fake worker that sends these files. Contents that start with `-> ` make a symlink.
 /// Returns the reported lines, or the error.
 fn fetched(pair: &SyncFixture, requested: &str, incoming: &[(&str, &str)]) -> Result<Vec<String>, String> {
+    fetched_into(&pair.destination(requested), incoming)
+}
+
+fn fetched_into(destination: &Destination, incoming: &[(&str, &str)]) -> Result<Vec<String>, String> {
     let mut stream = Vec::new();
     let mut to = SyncStreamWriter::new(&mut stream).unwrap();
     for (path, text) in incoming {
@@ -493,7 +497,7 @@ fn fetched(pair: &SyncFixture, requested: &str, incoming: &[(&str, &str)]) -> Re
     let lines = Arc::new(Mutex::new(Vec::new()));
     let collected = Arc::clone(&lines);
     let mut report = Report::new(move |line| collected.lock().unwrap().push(line));
-    fetch(&pair.destination(requested), &stream[..], &mut report).map_err(|error| error.to_string())?;
+    fetch(destination, &stream[..], &mut report).map_err(|error| error.to_string())?;
     Ok(lines.lock().unwrap().clone())
 }
 
@@ -518,6 +522,21 @@ fn results_are_never_written_through_symlinks_or_into_git() {
     assert_eq!(fs::read_dir(pair.path("outside")).unwrap().count(), 0);
     assert_eq!(pair.seen("here"), [&b"mine"[..], b"out/up"]);
     assert!(!pair.path("here/.git").exists());
+}
+
+#[test]
+fn a_result_that_is_sent_twice_overwrites_neither_the_saved_file_nor_the_target_of_a_saved_link() {
+    let pair = SyncFixture::new();
+    pair.write(&[("outside/target", "mine"), ("here/file", "mine")]);
+    symlink(pair.path("outside/target"), pair.path("here/link")).unwrap();
+    let destination = Destination { backups: Some(pair.path("saved")), ..pair.destination("") };
+    // File times lag behind the clock, and the fetch must count as later than the job's start.
+    std::thread::sleep(Duration::from_millis(25));
+
+    fetched_into(&destination, &[("file", "1"), ("link", "1"), ("file", "22"), ("link", "22")]).unwrap();
+    for path in ["outside/target", "saved/file"] {
+        assert_eq!(fs::read_to_string(pair.path(path)).unwrap(), "mine", "{path}");
+    }
 }
 
 #[test]
