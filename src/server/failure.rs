@@ -10,7 +10,6 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use remuda_registry::job::JobIdUser;
-use remuda_registry::limits::WAITERS_PER_POOL_MAX;
 use remuda_registry::refusal::Refusal;
 use remuda_registry::{Outcome, Revision};
 use remuda_wire::convert::request::format_request_id;
@@ -260,12 +259,7 @@ fn add_refusal_details(failure: Failure, refusal: Refusal) -> Failure {
         Refusal::ProbeNotSuspended { pool, probe } => {
             failure.about("remuda.v1.Pool", name::pool_name(&pool)).with("probe", probe)
         }
-        Refusal::QueueFull { pool, limit } => {
-            let unit = if limit == WAITERS_PER_POOL_MAX { "waiting acquires" } else { "distinct selectors" };
-            let message = format!("{} {unit}", failure.message);
-            Failure { message, ..failure }.about("remuda.v1.Pool", name::pool_name(&pool)).with("limit", limit)
-        }
-        Refusal::TooManyClasses { pool, limit } => {
+        Refusal::QueueFull { pool, limit } | Refusal::TooManyClasses { pool, limit } => {
             failure.about("remuda.v1.Pool", name::pool_name(&pool)).with("limit", limit)
         }
         Refusal::EtagMismatch { presented, current } => {

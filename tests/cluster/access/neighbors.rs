@@ -66,7 +66,7 @@ fn leaked_selectors_leave_room_for_another_team() {
         std::fs::write(&file, token.text())?;
         let args = ["--token-file", &file, "acquire", "--pool", "default", "--wait", "500ms"];
         let stderr = Terminal::of(cluster)?.fails(5, "QUEUE_FULL", &args).await?;
-        ensure!(stderr.contains("distinct selectors; trying again"), "{stderr}");
+        ensure!(stderr.contains("its limit is 1000 distinct selectors; trying again"), "{stderr}");
         Ok(())
     });
 }
