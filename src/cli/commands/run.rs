@@ -269,8 +269,9 @@ async fn upload_and_run(
     } else {
         client.execution(lease.key())?
     };
-    let execution = merge_output_if_shared(execution.in_folder(files.work_dir()).without_cache(files.no_cache));
-    let execution = if detach { execution } else { execution.keeping_results(files.results()) };
+    let execution = execution.in_folder(files.work_dir()).without_cache(files.no_cache);
+    // A detached job's output is read elsewhere, so this process's streams say nothing about it.
+    let execution = if detach { execution } else { merge_output_if_shared(execution).keeping_results(files.results()) };
     let execution = match timeout {
         Some(timeout) => execution.with_timeout(timeout).await?,
         None => execution,

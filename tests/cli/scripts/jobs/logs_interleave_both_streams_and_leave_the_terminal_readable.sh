@@ -17,6 +17,10 @@ logs -f
 remuda logs $job 2> /dev/null | xargs
 #> a c e
 
+## a detached job keeps its streams apart, although those of its submitter are one
+remuda run -d --job apart -- sh -c 'echo out; echo err >&2' &> /dev/null; remuda logs -f apart 2> /dev/null
+#> out
+
 ## colors are reset before a note and at the end, and only on a terminal
 remuda run --job hides -- sh -c 'printf "\033[8m"; exit 1' > /dev/null; raw 'remuda logs hides' | tail -n 2 | cat -v
 #> ^[[8m^[[0m^M
