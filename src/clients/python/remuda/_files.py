@@ -143,7 +143,8 @@ class Sender:
         if kind == stat.S_IFDIR:
             self._send_directory(path, name, info, f"{relative_path}/")
         elif kind == stat.S_IFLNK:
-            target = os.fsencode(Path(path).readlink())
+            # `Path` would normalize the target, such as `./tool` or `directory/`.
+            target = os.fsencode(os.readlink(path))  # noqa: PTH115
             self._begin(name, copy_pb2.FILE_KIND_LINK, info, target)
             self._end()
         elif kind == stat.S_IFIFO:

@@ -45,6 +45,14 @@ def source(tmp_path):
         directory.chmod(0o755)
 
 
+@pytest.mark.parametrize("target", ["./tool", "sub/", "sub/.", "a//b", "../x"])
+def test_copy_preserves_the_text_of_a_symlink(target, tmp_path):
+    (tmp_path / "source").mkdir()
+    (tmp_path / "source/link").symlink_to(target)
+    copy(tmp_path / "source", tmp_path / "copy")
+    assert os.readlink(tmp_path / "copy/link") == target  # noqa: PTH115
+
+
 def test_directory_copy_preserves_order_holes_and_hard_links(source, tmp_path):
     os.utime(source / "holes", (1, 1))
     (tmp_path / "built").touch()
