@@ -93,7 +93,10 @@ pub(crate) async fn run_acquire_command(context: &Context, args: AcquireArgs) ->
 
     let worker = formatting::short_name(key.worker.as_str());
     if output::is_interactive(context.output) {
-        let time = formatting::format_duration(granted.remaining);
+        // The response has the time that is left, which lacks the milliseconds that the acquire has taken.
+        let remaining = granted.remaining.unwrap_or_default();
+        let seconds = remaining.seconds + i64::from(remaining.nanos > 0);
+        let time = formatting::format_duration(Some(prost_types::Duration { seconds, nanos: 0 }));
         return output::print_line(&format!(
             "{worker} is yours for {time} after each command, or until `remuda return`."
         ));
